@@ -79,6 +79,10 @@ class RaftView(Protocol):
         """Waits until what is read here includes everything acknowledged before."""
         ...
 
+    async def apply_barrier(self) -> None:
+        """Waits until the followers that can be reached have applied what this leader has."""
+        ...
+
 
 class LogView(Protocol):
     """What the broker reads of the CommitLog."""

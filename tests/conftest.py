@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import logging
 import signal
 import threading
 
@@ -18,6 +19,19 @@ if (
     and threading.current_thread() is threading.main_thread()
 ):
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(autouse=True)
+def logging_as_before():
+    """A server's `main` sets logging up for its process, with a stream that ends with the test."""
+    root = logging.getLogger()
+    level, handlers = root.level, root.handlers[:]
+    yield
+    for handler in root.handlers[:]:
+        if type(handler) is logging.StreamHandler and handler not in handlers:
+            root.removeHandler(handler)
+    if root.level != level:
+        root.setLevel(level)
 
 
 @pytest.fixture

@@ -102,6 +102,7 @@ class AccessProcessor:
             await self._context.raft.read_barrier()  # it may be there already, and nothing to do
             users = read_users(self._context.store.rows)
             if name in users and self._is_as_asked(name, users[name], asked):
+                await self._context.raft.apply_barrier()
                 connection.reply(command)
                 return
             if name in users or self._is_own(name):
@@ -113,6 +114,7 @@ class AccessProcessor:
             self._require_held(command, (), is_super=user.is_super)
             await self._put([user_row(name, user)])
             self._note(command, f"created user {name}{' (super)' * user.is_super}")
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(
@@ -142,6 +144,7 @@ class AccessProcessor:
             self._require_held(command, held, is_super=user.is_super or changed.is_super)
             await self._put([user_row(name, changed)])
             self._note(command, f"changed user {name}: {_differences(user, changed)}")
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(Code.AUTH_DELETE_USER, at=Place.LEADER, needs=[on_user(DELETE)])
@@ -163,6 +166,7 @@ class AccessProcessor:
                 self._require_held(command, (), is_super=user.is_super)
                 await self._put([user_row(name, None), rules_row(name, ())])
                 self._note(command, f"deleted user {name}")
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(
@@ -232,6 +236,7 @@ class AccessProcessor:
             self._require_held(command, gains(held, rules))
             await self._put([rules_row(name, rules)])
             self._note(command, f"granted {name}: {'; '.join(map(str, new))}")
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(
@@ -259,6 +264,7 @@ class AccessProcessor:
                 self._note(command, f"took from {name}: {'; '.join(gone)}")
             elif not _may_be_done(command):
                 raise NotFoundError(f"user {name} has no rule on {resource or 'anything'}")
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(

@@ -61,6 +61,7 @@ class SettingsProcessor:
             await self._context.raft.submit(encode_entry(put))
             if "default_queue_count" in changes:
                 await self._change_template()
+            await self._context.raft.apply_barrier()
         else:
             self._live.set_here(changes)
             self._context.config = self._live.current()

@@ -94,6 +94,7 @@ class ResetProcessor:
         await self._propose(header.group, topic.name, targets)
         name = self._context.config.broker_name
         table = {MessageQueue(topic.name, name, queue_id): offset for queue_id, offset in targets}
+        await self._context.raft.apply_barrier()
         connection.reply(command, body=encode_offset_table(table))
 
     @answers(
@@ -121,6 +122,7 @@ class ResetProcessor:
         await change_in_turn(
             by_topic, lambda topic: self._propose(header.target_group, topic, by_topic[topic])
         )
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     async def _propose(self, group: str, topic: str, targets: list[tuple[int, int]]) -> None:

@@ -64,6 +64,7 @@ class GroupProcessor:
         if language_of(command) != LANGUAGE:
             group = self._altered(group)
         await self._put([_checked(group)])
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS, at=Place.LEADER, needs=[GROUPS_IN_BODY])
@@ -71,6 +72,7 @@ class GroupProcessor:
         """225: the same for a list of groups; if one is refused for what it is, all are."""
         groups = decode_group_configs(command.body)
         await self._put([_checked(self._altered(group)) for group in groups])
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(Code.DELETE_SUBSCRIPTION_GROUP, at=Place.LEADER, needs=[on_group(DELETE, "groupName")])
@@ -79,6 +81,7 @@ class GroupProcessor:
         header = command.header(DeleteGroupHeader)
         _check_deletable(header.group)
         await self._delete(header.group, with_offsets=header.clean_offset)
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(Code.DELETE_SUBSCRIPTION_GROUP_LIST, at=Place.LEADER, needs=[DELETED_GROUPS_IN_BODY])
@@ -90,6 +93,7 @@ class GroupProcessor:
         await change_in_turn(
             dict.fromkeys(groups), lambda name: self._delete(name, with_offsets=with_offsets)
         )
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     async def _delete(self, name: str, *, with_offsets: bool) -> None:

@@ -84,6 +84,7 @@ class TopicProcessor:
         Durability: committed on a majority and applied here when answered.
         """
         await self._put([self._checked(command.header(CreateTopicHeader))])
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(Code.UPDATE_AND_CREATE_STATIC_TOPIC, at=Place.LEADER, needs=[on_topic(MAKE)])
@@ -103,6 +104,7 @@ class TopicProcessor:
     async def create_many(self, connection: Connection, command: Command) -> None:
         """18: the same for a list of topics; if one is refused for what it is, all are."""
         await self._put([self._checked(_asked(c)) for c in decode_topic_configs(command.body)])
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(Code.DELETE_TOPIC_IN_BROKER, at=Place.LEADER, needs=[on_topic(DELETE)])
@@ -111,6 +113,7 @@ class TopicProcessor:
         name = command.header(DeleteTopicHeader).topic
         self._check_deletable(name)
         await self._delete(name)
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(Code.DELETE_TOPIC_IN_BROKER_LIST, at=Place.LEADER, needs=[DELETED_TOPICS_IN_BODY])
@@ -120,6 +123,7 @@ class TopicProcessor:
         for name in topics:
             self._check_deletable(name)
         await change_in_turn(dict.fromkeys(topics), self._delete)
+        await self._context.raft.apply_barrier()
         connection.reply(command)
 
     def _check_deletable(self, name: str) -> None:

@@ -44,12 +44,24 @@ class Applying(CatchUp):
     _stride: Stride
     _apply_at: float  # not before
     _leader_unapplied: int  # entries that the leader has yet to apply, as it said last
+    _awaited: int  # followers apply up to here at once, and say so; see `apply_barriers`
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftLastApplied: int
 
     def unapplied(self) -> int:
         """Returns how many committed entries are yet to be applied here."""
         return int(self._SyncObj__raftCommitIndex - self._SyncObj__raftLastApplied)
+
+    def _apply_soon(self) -> None:
+        """Has a follower apply what is committed.
+
+        The leader, and producers, wait for what this replica syncs and confirms, and rarely for
+        what it applies: so that is done a little later, together with what comes meanwhile.
+        """
+        if self._awaited > self._SyncObj__raftLastApplied:
+            self._host.wake()
+        else:
+            self._host.wake_within(self._config.apply_delay_ms / 1000)
 
     def _apply(self) -> None:
         applied = self._SyncObj__raftLastApplied
@@ -71,8 +83,13 @@ class Applying(CatchUp):
         ended = self._clock.monotonic()
         self._stride.took(len(entries), ended - began)
         self._apply_at = ended + _PAUSE_PER_TURN * (ended - began)
+        if applied < self._awaited <= entries[-1].index:
+            self._confirm()
         if entries[-1].index < ready:
             self._host.wake()
+
+    def _confirm(self) -> None:
+        raise NotImplementedError
 
     def _lets_leader_go_ahead(self) -> bool:
         """Whether a leader on this machine has so much to apply that it does not serve yet."""

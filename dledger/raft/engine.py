@@ -107,6 +107,7 @@ class Engine(Applying):
         self._stride = Stride(config.apply_count_max)
         self._apply_at = 0.0
         self._leader_unapplied = 0
+        self._awaited = 0
         self._begin()
         super().__init__(
             Peer(replica_id),
@@ -192,7 +193,7 @@ class Engine(Applying):
         else:
             self._confirm()
             if self._SyncObj__raftCommitIndex > self._SyncObj__raftLastApplied:
-                self._host.wake_within(self._config.apply_delay_ms / 1000)
+                self._apply_soon()
 
     def peer_up(self, peer_id: str) -> None:
         """A peer can be reached; sending restarts from what it has confirmed."""
@@ -223,6 +224,12 @@ class Engine(Applying):
         invariant(self._SyncObj__raftState == LEADER, "only a leader may broadcast")
         self._SyncObj__sendAppendEntries()
         return self._round
+
+    def hurry_followers(self, index: int) -> None:
+        """Asks followers to apply a committed entry at once, for an apply barrier."""
+        if index > self._awaited:
+            self._awaited = index
+            self.begin_round()
 
     def next_deadline(self) -> float:
         """Returns the monotonic time of the next thing to do without a message."""
@@ -269,7 +276,7 @@ class Engine(Applying):
             progress.last_progress = now
         self._ack = None
         self._drop_outgoing()
-        self._commit_told = 0
+        self._commit_told = self._awaited = 0
         self._round = self._SyncObj__raftCurrentTerm * ROUNDS_PER_TERM
         super()._SyncObj__onBecomeLeader()
         self._log.request_sync()
@@ -308,6 +315,7 @@ class Engine(Applying):
             return
         self._follow(node, message["term"])
         self._leader_unapplied = message.get("unapplied", 0)
+        self._awaited = message.get("awaited", 0)
         if self._append(node, message):
             self._advance_commit(self._clamped_commit(message))
             self._ack = {"node": node, **{name: message[name] for name in _REPEATED}}
@@ -439,9 +447,9 @@ class Engine(Applying):
     def _advance_commit(self, index: int) -> None:
         if index > self._SyncObj__raftCommitIndex:
             self._SyncObj__raftCommitIndex = index
-            # Nobody waits for it here, but the leader, and producers, for what this replica syncs
-            # and confirms: so it is applied a little later, together with what comes meanwhile.
-            self._host.wake_within(self._config.apply_delay_ms / 1000)
+            self._apply_soon()
+        elif self._awaited:
+            self._apply_soon()
 
     def _confirm(self) -> None:
         """Tells the leader how much of its log is durable here."""
@@ -473,6 +481,8 @@ class Engine(Applying):
         }
         if self._refusal is not None or self._log.is_nearly_full:
             answer["full"] = True
+        if self._awaited:
+            answer["applied"] = self._SyncObj__raftLastApplied
         self._host.send(node.id, answer)
 
     # --- the leader's side -----------------------------------------------------------------
@@ -488,6 +498,7 @@ class Engine(Applying):
             return
         now = self._time.now
         progress.is_full = message.get("full", False)
+        progress.applied = message.get("applied", progress.applied)
         self._heard_from(node, message["round"], now)
         if message["success"]:
             self._on_success(node, progress, message["next_node_idx"] - 1, now)
@@ -611,6 +622,8 @@ class Engine(Applying):
         }
         if self.unapplied() >= UNAPPLIED_MANY:
             message["unapplied"] = self.unapplied()
+        if progress.applied < self._awaited:
+            message["awaited"] = self._awaited
         if not entries:
             return self._host.send(node.id, message)
         records, last_index = log.read_records(next_index, self._config.append_bytes_max)

@@ -74,8 +74,8 @@ _FIELDS: dict[str, dict[str, type | tuple[type, ...]]] = {
 
 # The same, of fields that came later: the first release neither sends nor reads them.
 _LATER_FIELDS: dict[str, dict[str, type]] = {
-    "append_entries": {"unapplied": int},
-    "next_node_idx": {"full": bool},
+    "append_entries": {"unapplied": int, "awaited": int},
+    "next_node_idx": {"full": bool, "applied": int},
     "pre_vote": {"round": int},
     "pre_vote_response": {"round": int},
 }

@@ -30,6 +30,7 @@ from dledger.errors import (
     TransferFailedError,
 )
 from dledger.model import Role
+from dledger.raft.apply_barriers import ApplyBarriers
 from dledger.raft.changes import Changes
 from dledger.raft.config import RaftConfig
 from dledger.raft.configuration import Configuration, encode_entry
@@ -118,6 +119,7 @@ class RaftNode(SnapshotHost):
         self._listeners: list[RaftListener] = []
         self._pending = Proposals(self._fatal)
         self._barriers = Barriers()
+        self._apply_barriers = ApplyBarriers()
         self._transfer: Transfer | None = None
         self._level = level
         self._levels: dict[str, int] = {}  # of the peers that have said it
@@ -179,6 +181,7 @@ class RaftNode(SnapshotHost):
         self._engine.close_snapshots()
         self._pending.fail(error)
         self._barriers.fail(error)
+        self._apply_barriers.release_all()
         if self._transfer is not None:
             self._transfer.abandon()
             self._transfer = None
@@ -402,6 +405,21 @@ class RaftNode(SnapshotHost):
         self.wake()
         await future
 
+    async def apply_barrier(self) -> None:
+        """Waits until the followers that this leader reaches have applied what it has.
+
+        Never fails: it also ends after `check_quorum_ms`, or with the leadership.
+        """
+        if self._stopped or not self.is_serving:
+            return
+        index = self.applied_index
+        self._notice_pause()
+        deadline = self._clock.monotonic() + self._config.check_quorum_ms / 1000
+        passed = self._apply_barriers.add(index, deadline)
+        self._engine.hurry_followers(index)
+        self.wake()
+        await passed
+
     async def transfer_leadership(
         self, target: str | None = None, *, timeout_s: float = TRANSFER_TIMEOUT_S
     ) -> str | None:
@@ -479,7 +497,12 @@ class RaftNode(SnapshotHost):
 
     def awaits_followers(self) -> bool:
         """Whether a barrier, a transfer or a learner waits for answers of followers."""
-        return bool(self._barriers or self._transfer is not None or self.configuration.learners)
+        return bool(
+            self._barriers
+            or self._apply_barriers
+            or self._transfer is not None
+            or self.configuration.learners
+        )
 
     def wake(self) -> None:
         """Ticks once, soon."""
@@ -537,6 +560,7 @@ class RaftNode(SnapshotHost):
             if late_s * 1000 > self._config.election_timeout_min_ms:
                 logger.info("this process did not run for a while: seconds=%.3f", late_s)
             self._engine.paused(late_s)
+            self._apply_barriers.paused(late_s)
 
     def on_message(self, peer_id: str, message: dict[str, Any]) -> None:
         """Handles a peer's message."""
@@ -596,6 +620,8 @@ class RaftNode(SnapshotHost):
                 self._majority.look(now)
                 self._pending.expire(now, self._too_late)
                 self._barriers.release(self._engine.round_confirmed, self.applied_index)
+                if self._apply_barriers:
+                    self._apply_barriers.release(self._engine.reached_followers(), now)
                 self._advance_transfer()
                 self.changes.advance()
         except Exception as error:  # the top of all consensus work: nothing may pass silently
@@ -636,6 +662,7 @@ class RaftNode(SnapshotHost):
             error = LeadershipLostError("leadership was lost; the outcome is unknown")
             self._pending.fail(error)
             self._barriers.fail(NotLeaderError(engine.raft_leader_id(), term))
+            self._apply_barriers.release_all()
             logger.info("stopped serving: term=%d", term)
             for listener in self._listeners:
                 listener.on_stopped_serving()

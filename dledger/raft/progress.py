@@ -16,11 +16,13 @@ class Progress:
 
     __slots__ = (
         "acked",
+        "applied",
         "floor_asked",
         "in_flight",
         "in_flight_bytes",
         "is_full",
         "last_progress",
+        "missed",
         "round",
         "session",
     )
@@ -29,6 +31,8 @@ class Progress:
         self.session = 0  # counts restarts of sending; replies to older sessions are stale
         self.round = 0  # newest broadcast that the follower answered
         self.acked = 0  # confirmed durable there; may exceed matchIndex until durable here
+        self.applied = 0  # as it said when it was last asked; see `apply_barriers`
+        self.missed = 0  # the last index that it did not apply in time
         self.floor_asked = 0  # first index of our log that it was asked about
         self.in_flight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each append
         self.in_flight_bytes = 0

@@ -121,6 +121,9 @@ class Raft:
         self.propose(command, done)
         return await future
 
+    async def apply_barrier(self):
+        """There are no followers."""
+
     async def read_barrier(self):
         await asyncio.sleep(self.group.commit_s)
         while self.is_cut_off and self.is_serving:

@@ -1,0 +1,120 @@
+"""A leader waits until its followers have applied a change, and none holds it up for long."""
+
+import asyncio
+
+from dledger.raft.config import RaftConfig
+from dledger.raft.engine import Engine
+from tests.support.raft_group import RaftGroup
+from tests.support.virtual_loop import run_virtual
+
+LIMIT_S = RaftConfig().check_quorum_ms / 1000
+AT_ONCE_S = 0.01  # a round trip; less than followers put off applying
+
+
+class Released(Engine):
+    """Does not know what the leader asks for."""
+
+    def _on_append(self, node, message):
+        super()._on_append(node, {k: v for k, v in message.items() if k != "awaited"})
+
+
+def in_group(size=3, **options):
+    def decorate(scenario):
+        async def run():
+            group = RaftGroup(size, **options)
+            await group.start()
+            leader = await group.serving_leader()
+            await scenario(group, leader, [name for name in group.ids if name != leader.replica_id])
+            assert not group.fatal
+            await group.stop()
+
+        return lambda: run_virtual(run())
+
+    return decorate
+
+
+async def change(group, leader):
+    """Returns how long the barrier after a change takes."""
+    await leader.submit(b"\x10change")
+    began = group.loop.time()
+    await leader.apply_barrier()
+    return group.loop.time() - began
+
+
+def behind(group, leader):
+    return [name for name, node in group.nodes.items() if node.applied_index < leader.applied_index]
+
+
+@in_group(5)
+async def test_all_have_applied_after_one_round_trip(group, leader, followers):
+    assert await change(group, leader) < AT_ONCE_S
+    assert behind(group, leader) == []
+    await leader.submit(b"\x10message")
+    await asyncio.sleep(AT_ONCE_S)
+    assert behind(group, leader) == followers  # only a barrier hurries them
+
+
+@in_group(1)
+async def test_a_single_replica_does_not_wait(group, leader, followers):
+    assert await change(group, leader) == 0
+
+
+@in_group()
+async def test_a_follower_beyond_the_majority_is_waited_for(group, leader, followers):
+    group.pause(followers[0])
+    group.loop.call_later(0.2, group.resume, followers[0])
+    assert await change(group, leader) < 0.2 + AT_ONCE_S
+    assert behind(group, leader) == []
+
+
+@in_group()
+async def test_a_stopped_follower_delays_one_change(group, leader, followers):
+    group.pause(followers[0])
+    assert LIMIT_S <= await change(group, leader) < LIMIT_S + 0.1
+    assert await change(group, leader) < AT_ONCE_S
+    assert behind(group, leader) == followers[:1]
+    group.resume(followers[0])
+    await asyncio.sleep(0.5)
+    group.pause(followers[0])
+    assert await change(group, leader) >= LIMIT_S  # it had caught up, and counts again
+
+
+@in_group()
+async def test_a_dead_follower_delays_none(group, leader, followers):
+    group.crash(followers[0])
+    assert await change(group, leader) < AT_ONCE_S
+
+
+@in_group(engine_class=Released)
+async def test_followers_of_a_released_version_delay_one_change(group, leader, followers):
+    assert await change(group, leader) < LIMIT_S + 0.1
+    assert await change(group, leader) < AT_ONCE_S
+
+
+@in_group()
+async def test_a_pause_of_the_machine_is_not_held_against_followers(group, leader, followers):
+    await leader.submit(b"\x10change")
+    group.pause(*group.ids)
+    group.loop.call_later(5.0, group.resume, leader.replica_id, *followers)
+    await leader.apply_barrier()
+    assert behind(group, leader) == []
+
+
+@in_group()
+async def test_the_end_of_the_leadership_ends_the_wait(group, leader, followers):
+    group.pause(followers[0])
+    waiting = asyncio.ensure_future(change(group, leader))
+    await asyncio.sleep(0.05)
+    await leader.transfer_leadership(followers[1])
+    assert await waiting < 0.1
+    await leader.apply_barrier()
+
+
+@in_group()
+async def test_a_stop_ends_the_wait(group, leader, followers):
+    group.pause(followers[0])
+    waiting, cancelled = (asyncio.ensure_future(change(group, leader)) for _ in range(2))
+    await asyncio.sleep(0.05)
+    cancelled.cancel()
+    await leader.stop()
+    assert await waiting < 0.1
