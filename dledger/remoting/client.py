@@ -461,11 +461,12 @@ class RemotingClient:
         place = split_address(address)
         if place is None:
             raise ConnectFailedError(f"{address!r} is not an address of the form host:port")
+        credentials = None if self._credentials is None else self._credentials()  # may fail
         connection = await self._open(
             address, *place, lambda: ClientConnection(self, address, self._limits)
         )
-        if self._credentials is not None:
-            credentials = self._shown[address] = self._credentials()
+        if credentials is not None:
+            self._shown[address] = credentials
             connection = await self._identify(connection, *place, credentials)
         self._connections[address] = connection
         return connection

@@ -10,6 +10,7 @@ import struct
 
 import pytest
 
+from dledger.access.credentials import read_credentials
 from dledger.errors import (
     ClientClosedError,
     ConfigError,
@@ -69,6 +70,19 @@ def test_answers_find_their_requests_in_any_order(fast_loop):
             assert len(client.connections) == 1
 
     run(main, fast_loop=fast_loop)
+
+
+def test_credentials_that_cannot_be_read_leave_no_connection(tmp_path):
+    async def main():
+        unnamed = RemotingClient(credentials=lambda: read_credentials(tmp_path / "missing"))
+        async with serving(ScriptedHandler(echo)) as (server, address), client_of() as client:
+            with pytest.raises(ConfigError):
+                await unnamed.request(address, 10)
+            await client.request(address, 10)
+            assert len(server.connections) == 1
+        await unnamed.close()
+
+    run(main)
 
 
 def test_numbers_of_requests_wrap_around():
