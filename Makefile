@@ -50,6 +50,8 @@ $(STAMP): pyproject.toml
 	@echo "installing into $(VENV) ..."
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -e ".[dev]"
 	@rm -rf dledger_mq.egg-info  # pytest would take it for a plugin's, and compile all modules anew
+	@# Where Python may not write bytecode, every process of every test would compile the source.
+	@$(BIN)/python -m compileall -q broker cli dledger jepsen_tests nameserver store
 	@touch $@
 
 demo: $(STAMP)
