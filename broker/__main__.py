@@ -19,6 +19,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
+from broker import lean_start  # noqa: F401 - before anything loads pysyncobj
 from broker.config import BrokerConfig, load_broker_config
 from broker.group.cluster_plan import load_plan
 from broker.group.own_address import listen_host, wait_known

@@ -15,6 +15,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 from broker.access.needs import (
@@ -32,7 +33,6 @@ from broker.config import AccessSection
 from dledger.access.audit import Audit, shown_name
 from dledger.access.credentials import Credentials, read_credentials
 from dledger.access.policies import Kind, Need, Rule, covers, decide
-from dledger.access.sealing import seal, unseal
 from dledger.access.signing import (
     ACCESS_KEY,
     NONCE,
@@ -147,8 +147,11 @@ class Guard:
         Raises:
             ConfigError: The users' secrets were sealed by another key.
         """
+        from dledger.access import sealing  # its library is large: not for clusters without users
+
         self._own = Person(credentials.access_key, ((credentials.secret_key, 0),), is_super=True)
-        self._seal_key = credentials.seal_key
+        self._seal = partial(sealing.seal, credentials.seal_key)
+        self._unseal = partial(sealing.unseal, credentials.seal_key)
         self._rows = rows
         self._clock = clock
         self._report_only = report_only
@@ -170,7 +173,7 @@ class Guard:
                 people[name] = known
             elif user.is_enabled and name != self._own.name:
                 held = tuple(
-                    (unseal(self._seal_key, name, secret.sealed), secret.valid_until_ms)
+                    (self._unseal(name, secret.sealed), secret.valid_until_ms)
                     for secret in user.secrets
                 )
                 people[name] = Person(name, held, user.is_super, own_rules)
@@ -185,11 +188,11 @@ class Guard:
 
     def seal(self, name: str, secret: str) -> bytes:
         """Returns a user's secret as it may be stored."""
-        return seal(self._seal_key, name, secret)
+        return self._seal(name, secret)
 
     def is_sealed(self, name: str, secret: str, sealed: bytes) -> bool:
         """Whether a user's secret is the one that is stored."""
-        return unseal(self._seal_key, name, sealed) == secret
+        return self._unseal(name, sealed) == secret
 
     # --- who ----------------------------------------------------------------------------------
 
