@@ -15,6 +15,7 @@ from store.log.reader import LogReader
 from store.log.record import Buffer
 from store.log.segment import Segment, segment_name
 from store.log.space import TINY_RECORD_BYTES, choose_capacity, headroom_bytes, margin_bytes
+from store.log.zero_fill import ZeroFill
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +53,7 @@ class ActiveSegment:
         self._reader = reader
         self._margin_bytes = margin_bytes(config)
         self._headroom_bytes = headroom_bytes(config) + self._margin_bytes
+        self._zero_fill = ZeroFill()
         self.segment: Segment | None = None
 
     @property
@@ -102,8 +104,12 @@ class ActiveSegment:
         active = self.segment
         if active is None or active.file is None:
             raise StoreClosedError("the segment is not open")
+        end = active.length + sum(map(len, buffers))
+        zeros = self._zero_fill.after(active.length, end, active.capacity)
         try:
             self._fs.write(active.file, active.length, buffers)
+            if zeros:
+                self._fs.write(active.file, end, [bytes(zeros)])
         except OSError as error:
             # Not even a full disk is expected here: the space was allocated.
             raise self._health.fail("write", error) from error
