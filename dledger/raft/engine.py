@@ -180,6 +180,7 @@ class Engine(Applying):
         self._log.request_sync()
         for peer in self._targets.values():
             self._send_to(peer)
+        self._notice_at = float("inf")  # the entry has carried the commit index
         return index
 
     def durable_changed(self) -> None:

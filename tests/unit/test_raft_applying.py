@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any
 
@@ -9,8 +10,11 @@ import msgspec
 import pytest
 
 from dledger.raft.applying import COUNT_LEAST, TURN_S, UNAPPLIED_MANY, Stride
+from dledger.raft.engine import Engine
 from dledger.raft.messages import decode_message, encode_message
 from tests.support.one_replica import OurReplica
+from tests.support.raft_group import RaftGroup
+from tests.support.virtual_loop import run_virtual
 
 ENTRY_S = 1e-5
 
@@ -110,3 +114,25 @@ def test_the_first_release_can_read_it(given: dict[str, int]) -> None:
     message |= {"prevLogTerm": 1, "session": 0, "round": 1, **given}
     frame = b"".join(encode_message(message))
     assert decode_message(frame[6:], b"") == message | {"payload": b""}
+
+
+def test_commits_get_no_message_of_their_own_while_entries_follow() -> None:
+    heartbeats = []
+
+    class Counting(Engine):
+        def _on_append(self, node: Any, message: dict[str, Any]) -> None:
+            heartbeats.append(not message["payload"])
+            super()._on_append(node, message)
+
+    async def main() -> None:
+        group = RaftGroup(3, engine_class=Counting, delay_s=0.0001)
+        await group.start()
+        leader = await group.serving_leader()
+        heartbeats.clear()
+        for _ in range(100):
+            await asyncio.gather(leader.submit(b"\x10x"), asyncio.sleep(0.01))
+        assert sum(heartbeats) <= 2 * (1000 // group.config.heartbeat_ms + 1)
+        await group.converged(timeout_s=0.05)
+        await group.stop()
+
+    run_virtual(main())
