@@ -61,7 +61,11 @@ class Quorum(Roster):
         """
         if self._log.is_nearly_full:
             return [self._own_id()]
-        full = [voter for voter in self.voter_ids() if self._progress[voter].is_full]
+        full = [
+            name
+            for name, peer in self._targets.items()
+            if self._progress[name].is_full and self._counts(peer)
+        ]
         if not full:
             return full
         reached = self._SyncObj__connectedNodes

@@ -6,10 +6,9 @@ that `dledger.raft.engine` relies on is gone.
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Self
 
 import pysyncobj.journal
 import pysyncobj.syncobj as library
@@ -109,18 +108,26 @@ def check_upstream() -> None:
     invariant(not missing, "pysyncobj renamed private methods", missing=missing)
 
 
-class Peer(Node):  # type: ignore[misc]
-    """A replica of the group. Hashes alike in every process, so that seeds repeat exactly."""
+class Peer(int, Node):  # type: ignore[misc]
+    """A replica of the group.
 
-    def __init__(self, id: str) -> None:  # noqa: A002
-        super().__init__(id)
-        self._hash = zlib.crc32(id.encode())
+    It is its name as a number: that is hashed and compared without a call into Python, dozens of
+    times for each entry, and alike in every process, so that seeds repeat exactly.
+    """
 
-    def __hash__(self) -> int:
-        return self._hash
+    id: str = ""  # in place of the library's property
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Node) and self.id == other.id
+    def __new__(cls, id: str) -> Self:  # noqa: A002
+        """Makes the peer of a name."""
+        peer = super().__new__(cls, int.from_bytes(id.encode()))
+        object.__setattr__(peer, "id", id)
+        return peer
+
+    def __getnewargs__(self) -> tuple[Any]:
+        return (self.id,)
+
+    def __repr__(self) -> str:
+        return f"Peer({self.id!r})"
 
 
 class LinkTransport(Transport):  # type: ignore[misc]

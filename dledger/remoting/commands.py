@@ -150,6 +150,7 @@ _HOT_HEADER = (
 ) % (LANGUAGE.encode(), PROTOCOL_VERSION)
 
 _JSON_HEADER = msgspec.json.Decoder(_AnyHeader, strict=False)
+_PLAIN = (str, int)  # their text needs no rules
 _FIELDS = msgspec.json.Decoder(dict[str, Any] | None)
 
 
@@ -265,7 +266,7 @@ def encode_ext(ext: Ext) -> bytes:
         fields = to_ext(ext)
     else:
         fields = {
-            name: value if type(value) is str else _render(value)
+            name: f"{value}" if type(value) in _PLAIN else _render(value)
             for name, value in ext.items()
             if value is not None
         }

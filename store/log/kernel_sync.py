@@ -96,8 +96,10 @@ class KernelSync:
 
     def ended(self) -> list[tuple[int, int]]:
         """Returns what has ended since the last call: its number, and an error's or 0."""
-        with contextlib.suppress(BlockingIOError):  # `wait` has taken it
+        try:  # noqa: SIM105 - after every sync, and much quicker
             os.eventfd_read(self.descriptor)
+        except BlockingIOError:  # `wait` has taken it
+            pass
         return self._taken(_check(self._quick(*self._look)))
 
     def wait(self) -> list[tuple[int, int]]:

@@ -87,9 +87,11 @@ class KernelSyncWorker(LoopSyncWorker):
             self._mark_timer = loop.call_later(SYNC_INTERVAL_S, self._sync_mark)
         file = work.single_file
         if file is not None:
-            with contextlib.suppress(OSError):  # the kernel has no room for more
+            try:
                 self._kernel.begin(file, _LOG)
                 return
+            except OSError:  # the kernel has no room for more
+                pass
         self._thread = _Worker(work, loop, self._thread_ended)
         self._thread.start()
 

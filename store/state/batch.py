@@ -14,7 +14,6 @@ that are gone.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -78,7 +77,7 @@ class WriteBatch:
     def __init__(self, environment: LmdbEnvironment, tables: StateTables) -> None:
         self._environment = environment
         self._base = tables
-        self._tables = replace(tables)
+        self._tables = msgspec.structs.replace(tables)
         self._changed_topics: set[str] = set()
         self._changed_groups: set[str] = set()
         self._dead_topics: list[int] = []

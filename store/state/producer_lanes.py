@@ -107,10 +107,10 @@ def find_batch(lane: bytes | None, sequence: int, count: int) -> LaneBatch | Rep
     if lane is None:
         return Repeated.NO
     next_sequence = 0
-    for batch in _batches(lane):
-        if batch.sequence == sequence and batch.message_count == count:
-            return batch
-        next_sequence = batch.sequence + batch.message_count
+    for batch in LANE_BATCH.iter_unpack(lane[LANE_HEAD.size :]):
+        if batch[0] == sequence and batch[1] == count:
+            return LaneBatch._make(batch)
+        next_sequence = batch[0] + batch[1]
     return Repeated.NO if sequence >= next_sequence else Repeated.TOO_OLD
 
 
@@ -275,7 +275,3 @@ class LaneChanges:
 
 def _used_ms(lane: bytes) -> int:
     return int.from_bytes(lane[_USED_MS], "big")
-
-
-def _batches(lane: bytes) -> Iterator[LaneBatch]:
-    return map(LaneBatch._make, LANE_BATCH.iter_unpack(memoryview(lane)[LANE_HEAD.size :]))

@@ -8,6 +8,7 @@ a log entry may read, decide and write.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Final
 
@@ -95,10 +96,8 @@ class RowChanges:
         self._environment = environment
         self._reader = RowReader(environment)
         # By database and key. None: deleted.
-        self._changes: dict[str, dict[bytes, bytes | None]] = {
-            database: {} for database in ROW_DATABASES
-        }
-        self._keys: dict[str, list[bytes]] = {database: [] for database in ROW_DATABASES}  # sorted
+        self._changes: dict[str, dict[bytes, bytes | None]] = defaultdict(dict)
+        self._keys: dict[str, list[bytes]] = defaultdict(list)  # sorted
 
     def get(self, database: str, key: bytes) -> bytes | None:
         """Returns the value of a key as this batch has made it, or None."""

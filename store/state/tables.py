@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from dledger.model import GroupConfig, TopicConfig
 from store.state import keys
@@ -34,8 +35,7 @@ class Sweep(NamedTuple):
         return Sweep(done=self.done, goal=retained_offset)
 
 
-@dataclass(slots=True)
-class StateTables:
+class StateTables(Struct):
     """What a store keeps in memory. Owned by `StateStore`; replaced whole after a commit.
 
     `bounds` and `lanes` are the exception: they may be large, so a commit updates them in place.
