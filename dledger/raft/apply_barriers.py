@@ -4,8 +4,8 @@ Followers answer clients from their own state, and normally apply a little later
 That does no harm to messages. But a new user would be refused there, and a deleted one let in.
 
 Durability does not depend on this, so a barrier never fails. A follower that misses a deadline is
-not waited for again until it has applied what it missed: one that is stopped, far behind, or of a
-release that does not report what it has applied, delays one change and no more.
+not waited for again until it has applied what it missed: one that is far behind, or of a release
+that does not report what it has applied, delays one change and no more.
 """
 
 from __future__ import annotations

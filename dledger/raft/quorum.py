@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 
 from dledger.raft.config import RaftConfig
+from dledger.raft.progress import Progress
 from dledger.raft.roster import Roster
 from dledger.raft.upstream import FOLLOWER
 
@@ -52,6 +53,16 @@ class Quorum(Roster):
         """Whether a majority, this replica included, answered that broadcast or a later one."""
         answers = sum(self._progress[voter].round >= number for voter in self.voter_ids())
         return self._is_majority(answers)
+
+    def reached_followers(self) -> list[Progress]:
+        """Returns, on a leader, what it knows of the followers that are connected and answer."""
+        heard = self._SyncObj__lastResponseTime
+        since = self._time.now - self._config.election_timeout_max_ms / 1000
+        return [
+            self._progress[name]
+            for name, peer in self._targets.items()
+            if peer in self._SyncObj__connectedNodes and heard[peer] > since
+        ]
 
     def full_replicas(self) -> list[str]:
         """Returns, on a leader, whose full disks keep the group from storing more; often nobody.

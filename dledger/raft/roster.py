@@ -96,11 +96,6 @@ class Roster(SyncObj):  # type: ignore[misc]
         reached = {self._own_id(), *(peer.id for peer in self._SyncObj__connectedNodes)}
         return [voter for voter in configuration.voters if voter not in reached]
 
-    def reached_followers(self) -> list[Progress]:
-        """Returns, on a leader, what it knows of the followers that are connected."""
-        reached = self._SyncObj__connectedNodes
-        return [self._progress[name] for name, peer in self._targets.items() if peer in reached]
-
     def peer_progress(self) -> dict[str, dict[str, int]]:
         """Returns, on a leader, how far each follower is."""
         return {

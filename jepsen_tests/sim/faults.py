@@ -534,7 +534,9 @@ class Chaos(MachineFaults):
         if leader is None:
             return
         host = random.choice([host for host in world.hosts.values() if host is not leader])
-        is_dead = random.random() < 0.7
+        # What a replica remembers across a snapshot shows only if its process lives on.
+        deadly = 0.3 if "resets" in world.plan.features else 0.7
+        is_dead = random.random() < deadly
         self._fault("absence", f"{host.name}, {is_dead=}", until=host.name if is_dead else LINKS)
         if is_dead:
             world.kill(host)
@@ -548,7 +550,7 @@ class Chaos(MachineFaults):
             # Until old messages are dropped, and nobody waits for this replica any longer.
             await self._seconds(0.6 * world.plan.retention_s + 0.2)
         self._is_quiet = False
-        if random.random() < 0.7:
+        if random.random() < deadly:
             # The way back takes some dozens of steps: files, marker, log, state.
             power = random.random() < 0.5 and world.plan.flush == "sync"
             world.crash_at(host, random.randrange(1, 150), power=power)

@@ -68,15 +68,21 @@ async def test_a_follower_beyond_the_majority_is_waited_for(group, leader, follo
 
 
 @in_group()
-async def test_a_stopped_follower_delays_one_change(group, leader, followers):
-    group.pause(followers[0])
+async def test_a_follower_with_a_slow_disk_delays_one_change(group, leader, followers):
+    await group.converged()
+    group.logs[followers[0]].sync_delay_s = 2.0
     assert LIMIT_S <= await change(group, leader) < LIMIT_S + 0.1
     assert await change(group, leader) < AT_ONCE_S
     assert behind(group, leader) == followers[:1]
-    group.resume(followers[0])
-    await asyncio.sleep(0.5)
-    group.pause(followers[0])
+    await asyncio.sleep(5.0)
     assert await change(group, leader) >= LIMIT_S  # it had caught up, and counts again
+
+
+@in_group()
+async def test_a_silent_follower_is_given_up_after_an_election_timeout(group, leader, followers):
+    group.pause(followers[0])
+    assert await change(group, leader) < group.config.election_timeout_max_ms / 1000 + 0.1
+    assert await change(group, leader) < AT_ONCE_S
 
 
 @in_group()
