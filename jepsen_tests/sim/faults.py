@@ -556,6 +556,10 @@ class Chaos(MachineFaults):
             world.crash_at(host, random.randrange(1, 150), power=power)
         world.start(host)
         if not is_dead:
+            # What waits in its connections would do instead of a snapshot.
+            for name in self._names():
+                if name != host.name:
+                    world.network.reset_connections(name, host.name)
             self._fault("heal", "after an absence")
             world.heal_links()
         if "resets" in world.plan.features:
