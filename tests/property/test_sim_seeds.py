@@ -71,7 +71,7 @@ def test_what_once_failed(regression: Regression) -> None:
 
 
 # `make check-controls` runs the others too, and all from seed 0.
-QUICK_S, QUICK_SEEDS = 8.0, 25
+QUICK_S, QUICK_SEEDS = 20.0, 25
 MORE_SEEDS = 100  # a change of the code moves what a seed does
 
 
