@@ -105,11 +105,10 @@ class ActiveSegment:
         if active is None or active.file is None:
             raise StoreClosedError("the segment is not open")
         end = active.length + sum(map(len, buffers))
-        zeros = self._zero_fill.after(active.length, end, active.capacity)
+        if zeros := self._zero_fill.after(active.length, end, active.capacity):
+            buffers = [*buffers, bytes(zeros)]
         try:
             self._fs.write(active.file, active.length, buffers)
-            if zeros:
-                self._fs.write(active.file, end, [bytes(zeros)])
         except OSError as error:
             # Not even a full disk is expected here: the space was allocated.
             raise self._health.fail("write", error) from error

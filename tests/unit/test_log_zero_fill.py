@@ -37,10 +37,10 @@ class CountsZeros(OsFileSystem):
     zeros = 0
 
     def write(self, file, position, buffers):
-        data = b"".join(buffers)
-        if not any(data):
-            assert self.read(file, position, len(data)) == data  # within the file, on no record
-            self.zeros += len(data)
+        if not any(buffers[-1]):
+            size = sum(map(len, buffers))
+            assert self.read(file, position, size) == bytes(size)  # within the file, on no record
+            self.zeros += len(buffers[-1])
         super().write(file, position, buffers)
 
 
