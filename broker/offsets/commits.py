@@ -72,6 +72,10 @@ class OffsetCommits:
         queue = group, topic, queue_id
         return self._offsets.get(queue, self._proposed.get(queue, {}).get(queue))
 
+    def overtaken(self, group: str, topic: str, queue_id: int) -> None:
+        """Notes that what was proposed for a queue will not be stored: a reset came before it."""
+        self._proposed.pop((group, topic, queue_id), None)
+
     def flush(self) -> None:
         """Proposes what has gathered."""
         if self._timer is not None:

@@ -167,6 +167,9 @@ class ResetProcessor:
                 logger.info("a reset stays pending: group=%s reason=%s", group, error)
 
         self._commits.flush()  # of before the member came
+        topic = self._context.store.topic_by_id(topic_id)
+        if topic is not None:
+            self._commits.overtaken(group, topic.name, queue_id)
         try:
             self._context.raft.propose(command, done)
         except DLedgerError as error:

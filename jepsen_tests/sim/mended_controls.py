@@ -111,7 +111,8 @@ _make_resets: Any = ResetProcessor.__init__
 def _make_hasty_resets(self: ResetProcessor, *parts: Any) -> None:
     """Resets that do not wait for the commits which have gathered."""
     _make_resets(self, *parts)
-    self._commits = SimpleNamespace(flush=lambda: None)  # type: ignore[assignment]
+    hasty: Any = SimpleNamespace(flush=lambda: None, overtaken=self._commits.overtaken)
+    self._commits = hasty
 
 
 def _commit_any(self: OffsetProcessor, group: str, topic: str, queue_id: int, offset: int) -> None:
