@@ -227,7 +227,8 @@ class Permission(IntFlag):
 # answer carries EXT_DEDUPLICATED: "1" if it repeated an earlier request, else "0".
 # A pull with EXT_UNFINISHED comes from a member that still processes messages of the queue.
 # A commit with EXT_ONLY counts only where the group has no offset yet (ONLY_FIRST), or at most a
-# lower one (ONLY_HIGHER). Who asks for a queue's end is told in EXT_WALL_MS what time it is.
+# lower one (ONLY_HIGHER); if another offset stays, the answer names it in EXT_KEPT.
+# Who asks for a queue's end is told in EXT_WALL_MS what time it is.
 # Acknowledgements with EXT_PATIENCE_MS may wait so long for others, and share their log entry.
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
@@ -240,6 +241,7 @@ EXT_DEDUPLICATED = "dlDeduplicated"
 EXT_UNFINISHED = "dlUnfinished"
 EXT_ONLY = "dlOnly"
 ONLY_FIRST, ONLY_HIGHER = "first", "higher"
+EXT_KEPT = "dlKept"
 EXT_WALL_MS = "dlWallMs"
 EXT_PATIENCE_MS = "dlPatienceMs"
 # A replica that hands a request on says for which user, and from where he has sent it. Only the

@@ -20,7 +20,7 @@ from broker.replicated.offset_resets import PendingResets
 from broker.replicated.topic_lives import first_offset
 from broker.routes import Place, answers, settle
 from broker.topics.catalog import Catalog, definite_failure
-from dledger.codes import EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
+from dledger.codes import EXT_KEPT, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -123,15 +123,21 @@ class OffsetProcessor:
             self._context.tasks.spawn(self._ignore(connection, command), "outdated-offset")
             return
 
+        offset = header.commit_offset
+
         def committed(error: DLedgerError | None) -> None:
-            settle(connection, command, error, self._redirect)
+            if error is None and offset != header.commit_offset:
+                connection.reply(command, 0, {EXT_KEPT: offset})
+            else:
+                settle(connection, command, error, self._redirect)
 
         def with_group(group: GroupConfig | None, error: DLedgerError | None) -> None:
+            nonlocal offset
             if group is None:
                 # Whether the group will exist may be unknown; the offset certainly is not stored.
                 committed(definite_failure(error, f"group {header.consumer_group}"))
                 return
-            place, offset = (group.name, topic.name, header.queue_id), header.commit_offset
+            place = group.name, topic.name, header.queue_id
             if EXT_ONLY in command.ext:
                 ahead = self._commits.under_way(*place)
                 known = self._context.store.consumer_offset(*place) if ahead is None else ahead

@@ -7,11 +7,13 @@ from typing import Any
 
 import pytest
 
+from dledger import AsyncPullConsumer
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consuming.offsets import Offsets
 from dledger.codes import RequestCode
 from dledger.errors import ConnectFailedError, DLedgerError, RequestTimeoutError
 from dledger.model import MessageQueue
+from dledger.testing import LocalCluster
 from tests.support.consuming import committed, consumer, fill
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
@@ -115,3 +117,24 @@ async def test_who_gives_a_queue_up_commits_it_though_an_older_offset_came_late(
             cluster.group.offsets["cg", "t", 0] = 1  # an earlier owner's, long under way
             await reader.reader._queues.give_up([queue])
             assert committed(cluster) == {0: 4}
+
+
+async def test_an_attempt_that_arrives_late_does_not_lower_the_offset(monkeypatch) -> None:
+    queue, call, commits = MessageQueue("t", "broker-a", 0), ClientSession.call_leader, []
+
+    async def noted(*request: Any, **more: Any) -> Any:
+        if RequestCode.UPDATE_CONSUMER_OFFSET in request:
+            commits.append(request)
+        return await call(*request, **more)
+
+    monkeypatch.setattr(ClientSession, "call_leader", noted)
+    with LocalCluster(replicas=1) as cluster:
+        cluster.create_topic("t")
+        async with AsyncPullConsumer("g", nameserver=cluster.nameserver) as reader:
+            await reader.commit(queue, 35)
+            await reader.commit(queue, 51)
+            first, _ = commits
+            await call(*first)
+            assert await reader.committed(queue) == 51
+            await reader.commit(queue, 7)
+            assert await reader.committed(queue) == 7

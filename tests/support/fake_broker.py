@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from dledger.codes import (
     EXT_DEDUPLICATED,
+    EXT_KEPT,
     EXT_LEADER_ADDRESS,
     EXT_NO_FORWARD,
     EXT_ONLY,
@@ -306,16 +307,18 @@ class FakeReplica:
         ext = command.ext
         key = (ext["consumerGroup"], ext["topic"], int(ext["queueId"]))
         known = self.group.offsets.get(key)
-        only = ext.get(EXT_ONLY)
+        only, kept = ext.get(EXT_ONLY), {}
         if (
             only is None
             or known is None
-            or (only == ONLY_HIGHER and int(ext["commitOffset"]) > known)
+            or (only == ONLY_HIGHER and int(ext["commitOffset"]) >= known)
         ):
             self.group.commit(key, int(ext["commitOffset"]))
             self.group.commits.append((*key, int(ext["commitOffset"])))
+        else:
+            kept = {EXT_KEPT: known}
         loop = asyncio.get_running_loop()
-        loop.call_later(self.group.commit_delay_s, connection.reply, command)
+        loop.call_later(self.group.commit_delay_s, connection.reply, command, 0, kept)
 
     def _on_get_max_offset(self, connection: Connection, command: Command) -> None:
         key = (command.ext["topic"], int(command.ext["queueId"]))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import datetime
+from functools import partial
 from typing import ClassVar
 
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import EXT_ONLY, EXT_WALL_MS, RequestCode, ResponseCode
+from dledger.codes import EXT_KEPT, EXT_ONLY, EXT_WALL_MS, ONLY_HIGHER, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
 from dledger.remoting.headers import (
@@ -61,11 +62,14 @@ class Offsets:
     ) -> None:
         """Sets the next offset the group will consume, in either direction.
 
+        An attempt that was given up may still arrive, behind later commits. So it first asks only
+        to raise the offset, and lowers it by a second request when the broker has a higher one.
+
         Args:
             group: The consumer group.
             queue: The queue.
             offset: The next one to consume.
-            timeout_s: Limit of the whole; by default that of the session.
+            timeout_s: Limit of a request with its attempts; by default that of the session.
             only: `ONLY_FIRST`: if the group has none yet; `ONLY_HIGHER`: if that raises it. Older
                 brokers, and those of Apache, set it all the same.
 
@@ -78,12 +82,11 @@ class Offsets:
             queue_id=queue.queue_id,
             commit_offset=offset,
         )
-        ext = to_ext(header)
-        if only:
-            ext[EXT_ONLY] = only
-        await self._session.call_leader(
-            queue.broker_name, RequestCode.UPDATE_CONSUMER_OFFSET, ext, timeout_s=timeout_s
-        )
+        ext, code = to_ext(header), RequestCode.UPDATE_CONSUMER_OFFSET
+        ask = partial(self._session.call_leader, queue.broker_name, code, timeout_s=timeout_s)
+        answer = await ask(ext | {EXT_ONLY: only or ONLY_HIGHER})
+        if not only and EXT_KEPT in answer.ext:
+            await ask(ext)
 
     async def flush(self) -> None:
         """Makes what was committed as durable as it gets; brokers have done so already."""
