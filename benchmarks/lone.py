@@ -3,9 +3,9 @@
     python benchmarks/lone.py [--sends 3000] [PYTHON=]CHECKOUT ...
 
 All clusters run at the same time and take turns many times a second, so the ratios to the first
-hold on a machine whose speed changes: two clones of one commit differ by 2 %. A checkout's servers
-are run by this Python or by the one that is named. Prints latencies, the servers' processor time
-for a send, and the ratios.
+hold on a machine whose speed changes: two clones of one commit differ by up to 10 %, so name each
+several times. A checkout's servers are run by this Python or by the one that is named. Prints
+latencies, the servers' processor time for a send, and the ratios.
 """
 
 from __future__ import annotations
