@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from dledger import forks
 from dledger.addresses import numeric_address, plain_host, split_address
 from dledger.clock import Clock, SystemClock
+from dledger.daemon_thread import DaemonThread, without_gevent
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
@@ -135,7 +136,7 @@ class Lookups:
             return
         self._thread_count += 1
         try:
-            threading.Thread(target=self._work, name="look-up", daemon=True).start()
+            DaemonThread(self._work, "look-up").start()
         except RuntimeError as error:  # the system has none left
             self._thread_count -= 1
             if not self._thread_count:
@@ -178,7 +179,7 @@ def system_addresses(host: str) -> list[str]:
         OSError: The host has no address, or no DNS server answers.
     """
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        found = without_gevent("socket", "getaddrinfo")(host, None, type=socket.SOCK_STREAM)
     except UnicodeError as error:  # a part of the name is empty or too long
         raise socket.gaierror(socket.EAI_NONAME, f"no name of a host: {error}") from error
     return list(dict.fromkeys(_with_zone(place) for *_, place in found))

@@ -5,7 +5,8 @@ import time
 
 import pytest
 
-from dledger.client.sync.threads import Busy, Gate, Room, SystemThread
+from dledger.client.sync.threads import Busy, Gate, Room
+from dledger.daemon_thread import DaemonThread
 
 
 def test_room_is_given_to_whoever_waits():
@@ -65,7 +66,7 @@ def test_idle_is_waited_for():
 
 def test_a_thread_knows_itself():
     seen = []
-    thread = SystemThread(lambda: seen.append((thread.is_here, thread.is_alive())), "mine")
+    thread = DaemonThread(lambda: seen.append((thread.is_here, thread.is_alive())), "mine")
     assert not thread.is_alive()
     thread.start()
     thread.join()

@@ -140,10 +140,10 @@ class Application:
                 raise KeyboardInterrupt
             self.stop()
 
-        if threading.current_thread() is not threading.main_thread():
-            yield
-            return
-        before = {number: signal.signal(number, told) for number in SIGNALS}
+        try:
+            before = {number: signal.signal(number, told) for number in SIGNALS}
+        except ValueError:  # not the main thread, which `threading` cannot tell under eventlet
+            before = {}
         try:
             yield
         finally:

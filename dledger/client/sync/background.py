@@ -11,7 +11,9 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, Protocol, TypeVar
 
 from dledger import forks
-from dledger.client.sync.threads import Gate, SystemThread
+from dledger.client.sync.green_loop import green_loop
+from dledger.client.sync.threads import Gate
+from dledger.daemon_thread import DaemonThread, has_eventlet
 from dledger.errors import ClientClosedError, LocalProtocolError
 from dledger.lifetime import HERE, Lifetime
 
@@ -90,7 +92,7 @@ class BackgroundLoop:
         self._name = name
         self._make = make or _new_loop
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: SystemThread | None = None
+        self._thread: DaemonThread | None = None
         self._lock = threading.RLock()  # a signal's handler may close what is being started
         self._calls: dict[_Call, None] = {}
         self._absence = "the client is closed or was not started"
@@ -120,16 +122,12 @@ class BackgroundLoop:
             raise LocalProtocolError("a synchronous client was called on its own loop's thread")
 
     def start(self) -> None:
-        """Starts the thread. A second call does nothing.
-
-        Raises:
-            LocalProtocolError: (definite) The process has green threads that cannot wait for it.
-        """
+        """Starts the thread. A second call does nothing."""
         with self._lock:
             if self._thread is not None:
                 return
             ready = Gate()
-            thread = SystemThread(lambda: self._main(ready), self._name)
+            thread = DaemonThread(lambda: self._main(ready), self._name)
             self._thread = thread
             thread.start()
             ready.wait()
@@ -258,8 +256,7 @@ class BackgroundLoop:
 
     def _main(self, ready: Gate) -> None:
         HERE.ends_tasks_last = True
-        loop = self._make()
-        asyncio.set_event_loop(loop)
+        loop = green_loop() if has_eventlet() else self._make()
         self._loop = loop
         loop.call_soon(ready.open)
         try:
@@ -267,7 +264,6 @@ class BackgroundLoop:
         finally:
             loop.run_until_complete(loop.shutdown_asyncgens())  # a client that is not closed yet
             _end_tasks(loop)
-            asyncio.set_event_loop(None)
             loop.close()
             for call in list(self._calls):  # came too late to be begun
                 call.end()

@@ -5,16 +5,19 @@ from __future__ import annotations
 import concurrent.futures
 import functools
 import logging
+import queue
 import threading
 from _queue import SimpleQueue  # not that of `queue`, which gevent replaces
 from collections.abc import Callable
 
 from dledger.client.results import SendResult
-from dledger.client.sync.threads import Gate, SystemThread, has_green_threads
+from dledger.client.sync.threads import Gate
+from dledger.daemon_thread import DaemonThread, has_eventlet, has_gevent
 
 logger = logging.getLogger(__name__)
 
 _MOMENT_S = 0.05
+_Call = Callable[[], object] | None  # None ends the thread
 
 
 class Callbacks:
@@ -22,15 +25,16 @@ class Callbacks:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._calls: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
-        self._thread: SystemThread | None = None
+        self._calls: SimpleQueue[_Call] | queue.Queue[_Call]
+        self._calls = queue.Queue() if has_eventlet() else SimpleQueue()
+        self._thread: DaemonThread | None = None
         self._lock = threading.RLock()  # a signal's handler may stop what is being stopped
 
     def call(self, function: Callable[[], object]) -> None:
         """Has a function called soon. Any thread."""
         with self._lock:
             if self._thread is None:
-                self._thread = SystemThread(self._run, self._name)
+                self._thread = DaemonThread(self._run, self._name)
                 self._thread.start()
         self._calls.put(function)
 
@@ -76,8 +80,8 @@ class SendFuture(concurrent.futures.Future[SendResult]):
         return super().exception(self._wait_green(timeout))
 
     def _wait_green(self, timeout_s: float | None) -> float | None:
-        """Waits as green threads must, if there are any. Returns what is left to wait."""
-        if self.done() or not has_green_threads():
+        """Waits as gevent's threads must, if there are any. Returns what is left to wait."""
+        if self.done() or not has_gevent():
             return timeout_s
         gate = Gate()
         super().add_done_callback(lambda _: gate.open())
@@ -98,7 +102,7 @@ class SendFuture(concurrent.futures.Future[SendResult]):
             finally:
                 lock.release()
         else:
-            SystemThread(functools.partial(self._settle, result, error), "late result").start()
+            DaemonThread(functools.partial(self._settle, result, error), "late result").start()
 
     def _settle(self, result: SendResult | None, error: BaseException | None) -> None:
         if error is not None:

@@ -1,35 +1,19 @@
-"""Threads and waiting, so that neither signals nor green threads bring them to a stop.
+"""Waiting, so that neither signals nor green threads bring it to a stop.
 
-Two rules, and what they are for:
-
-* Between a program's thread and the client's own nothing is shared that is locked for longer than
-  one instruction. A signal's handler interrupts the program's thread anywhere and may close the
-  client, which waits for the client's thread: were that to need a lock of the interrupted one, both
-  would wait for ever.
-* The client's thread is one of the operating system, also where gevent has put green threads in the
-  place of all others: an event loop that runs in one of those holds up the whole program. Who waits
-  for it does so by locks of the `threading` module as it is then, so that others go on.
+Between a program's thread and the client's own nothing is shared that is locked for longer than one
+instruction. A signal's handler interrupts the program's thread anywhere and may close the client,
+which waits for the client's thread: were that to need a lock of the interrupted one, both would
+wait for ever.
 """
 
 from __future__ import annotations
 
 import contextlib
-import sys
 import threading
-import time
 from collections import deque
-from collections.abc import Callable
 from importlib import import_module
 
-from dledger.errors import LocalProtocolError
-
-_LOOK_S = 0.002
-
-
-def has_green_threads() -> bool:
-    """Whether gevent has replaced the threads of this process."""
-    gevent = sys.modules.get("gevent.monkey")
-    return gevent is not None and bool(gevent.is_module_patched("threading"))
+from dledger.daemon_thread import has_gevent
 
 
 class Gate:
@@ -39,7 +23,7 @@ class Gate:
 
     def __init__(self) -> None:
         """Is shut."""
-        self._bell = _Bell() if has_green_threads() else None
+        self._bell = _Bell() if has_gevent() else None
         self._lock = threading.Lock()
         if self._bell is None:
             self._lock.acquire()
@@ -163,61 +147,3 @@ class Busy:
             gate.wait(timeout_s)
         with contextlib.suppress(ValueError):  # it has been opened
             self._gates.remove(gate)
-
-
-class SystemThread:
-    """A daemon thread of the operating system, whatever `threading` makes just now."""
-
-    def __init__(self, target: Callable[[], None], name: str) -> None:
-        """Starts nothing.
-
-        Raises:
-            LocalProtocolError: (definite) The process has green threads that cannot wait for it.
-        """
-        eventlet = sys.modules.get("eventlet.patcher")
-        if eventlet is not None and eventlet.is_monkey_patched("thread"):
-            raise LocalProtocolError(
-                "eventlet has patched this process's threads, and these cannot wait for a client: "
-                "use gevent, ordinary threads, or monkey_patch(thread=False)"
-            )
-        self._target = target
-        self._name = name
-        self._runs = False
-        self._number = 0
-        self._thread: threading.Thread | None = None
-
-    @property
-    def is_here(self) -> bool:
-        """Whether this is the thread that asks."""
-        return threading.get_native_id() == self._number
-
-    def is_alive(self) -> bool:
-        """Whether it runs."""
-        return self._runs
-
-    def start(self) -> None:
-        """Starts it, once."""
-        self._runs = True
-        if has_green_threads():
-            start = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
-            start(self._run, ())
-        else:
-            self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
-            self._thread.start()
-
-    def join(self, timeout_s: float | None = None) -> None:
-        """Waits until it has ended."""
-        if self._thread is not None:
-            self._thread.join(timeout_s)
-            return
-        began = time.monotonic()
-        while self._runs and (timeout_s is None or time.monotonic() - began < timeout_s):
-            time.sleep(_LOOK_S)  # others go on
-
-    def _run(self) -> None:
-        self._number = threading.get_native_id()
-        try:
-            self._target()
-        finally:
-            self._number = 0  # the system gives it to others
-            self._runs = False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 
 from dledger.client.config import ProducerConfig
@@ -18,6 +17,7 @@ from dledger.client.sending.transaction_producer import (
 from dledger.client.sync.background import BackgroundLoop, SyncFront
 from dledger.client.sync.producer import Producer
 from dledger.client.sync.twins import blocking
+from dledger.daemon_thread import in_thread
 from dledger.message import Message, ReceivedMessage
 from dledger.model import SendStatus
 from dledger.tls.config import TlsConfig
@@ -49,7 +49,7 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
         """Checks the arguments; connects to nothing. See `AsyncTransactionProducer`."""
 
         async def check(message: ReceivedMessage) -> TransactionState:
-            return await asyncio.to_thread(checker, message)
+            return await in_thread(lambda: checker(message), f"check {group}")
 
         def make() -> AsyncTransactionProducer:
             return AsyncTransactionProducer(

@@ -1,0 +1,77 @@
+"""An event loop in one of eventlet's green threads.
+
+eventlet's locks, among them those of logging, lose whoever waits for them in another thread of the
+system. So there a client has no such thread: its loop waits in eventlet's hub, like all others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import selectors
+import sys
+import weakref
+from importlib import import_module
+from typing import Any
+
+
+def green_loop() -> asyncio.AbstractEventLoop:
+    """Returns a loop for the green thread that asks; the others do not notice that it runs."""
+    _watch_switches()
+    _aside[import_module("greenlet").getcurrent()] = _Aside()
+    return asyncio.SelectorEventLoop(_Selector())
+
+
+class _Selector(selectors.SelectSelector):
+    """Lets other green threads run while it waits."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._select = import_module("eventlet.green.select").select
+        self._pid = os.getpid()
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Waits for sockets; for ever in a child, which inherits green threads and connections."""
+        ready = super().select(timeout)
+        while os.getpid() != self._pid:
+            import_module("eventlet.hubs").get_hub().switch()
+        return ready
+
+
+class _Aside:
+    """What asyncio keeps for each thread of the system, while it is not that of who runs."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._task: asyncio.Task[Any] | None = None
+        self._hooks = sys.get_asyncgen_hooks()
+
+    def swap(self) -> None:
+        """Exchanges it for what is in place."""
+        loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+        task = None if loop is None else asyncio.current_task(loop)
+        if loop is not None and task is not None:
+            asyncio._leave_task(loop, task)
+        asyncio._set_running_loop(self._loop)
+        sys.set_asyncgen_hooks(*self._hooks)
+        if self._loop is not None and self._task is not None:
+            asyncio._enter_task(self._loop, self._task)
+        self._loop, self._task, self._hooks = loop, task, hooks
+
+
+_aside: weakref.WeakKeyDictionary[object, _Aside] = weakref.WeakKeyDictionary()
+
+
+@functools.cache
+def _watch_switches() -> None:
+    """Swaps at every switch from or to a loop's green thread: a log line may cause one, too."""
+
+    def switched(event: str, threads: tuple[object, object]) -> None:
+        for thread in threads:
+            if (aside := _aside.get(thread)) is not None:
+                aside.swap()
+        if earlier is not None:
+            earlier(event, threads)
+
+    earlier = import_module("greenlet").settrace(switched)
