@@ -19,6 +19,7 @@ from dledger.client.retry import backoff_s
 from dledger.errors import DLedgerError, OffsetOutOfRangeError
 from dledger.message import ReceivedMessage
 from dledger.model import MessageQueue
+from dledger.remoting.bodies import SubscriptionData
 
 logger = logging.getLogger(__name__)
 
@@ -26,6 +27,13 @@ GROUP: Final = "celery%readers"  # of all of them; it never commits anything
 _WAIT_S: Final = 20.0
 _PAUSE_MAX_S: Final = 2.0
 _LOOK_S: Final = 0.05
+
+
+class _Reader(AsyncPullConsumer):
+    """Names no subscriptions: brokers would warn that the members of `GROUP` disagree."""
+
+    def _announced(self, topics: list[str]) -> list[SubscriptionData]:
+        return []
 
 
 class Place:
@@ -69,7 +77,7 @@ class Tail:
         self._deliver = deliver
         self._failed = failed
         self._is_full = is_full
-        self._puller = AsyncPullConsumer(GROUP, **link.identity)
+        self._puller = _Reader(GROUP, **link.identity)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:

@@ -123,7 +123,7 @@ def dead_letters(admin, group):
     return topic in admin.topics() and sum(found.offset_max for found in admin.bounds(topic))
 
 
-def test_control_commands_and_events_leave_nothing_behind(app, cluster):
+def test_control_commands_and_events_leave_nothing_behind(app, cluster, caplog):
     with Admin(nameserver=cluster.nameserver) as admin:
         [name] = wait_until(lambda: app.control.inspect(timeout=1).ping())
         before = admin.topics()
@@ -139,6 +139,8 @@ def test_control_commands_and_events_leave_nothing_behind(app, cluster):
                 wait_until(lambda: drained(reading) or seen)
         assert any(event["type"] == "shop-opened" for event in seen)
         assert set(admin.topics()) - set(before) <= {"celeryev%exchange"}
+    logged = [*caplog.get_records("setup"), *caplog.records]
+    assert not [line for line in logged if "subscribe to different things" in line.getMessage()]
 
 
 def drained(connection):

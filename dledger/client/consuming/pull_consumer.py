@@ -401,15 +401,17 @@ class AsyncPullConsumer(AsyncLifetime):
             group=self.group,
             consume_type="CONSUME_ACTIVELY",
             consume_from=self._consume_from.value,
-            subscriptions=[
-                SubscriptionData(topic=name, version=self._clock.wall_ms()) for name in topics
-            ],
+            subscriptions=self._announced(topics),
         )
         if member is None:
             self._member = self._session.join(data, topics, lambda: None)
         else:
             member.data, member.topics = data, topics
         await self._session.heartbeat_now()
+
+    def _announced(self, topics: list[str]) -> list[SubscriptionData]:
+        """Returns the subscriptions that heartbeats name. Each pull carries its own filter."""
+        return [SubscriptionData(topic=name, version=self._clock.wall_ms()) for name in topics]
 
 
 def _moved_to(position: int, result: PullResult) -> int:
