@@ -18,7 +18,7 @@ PYTEST   := -m pytest -q -n $(JOBS) --maxprocesses 4 --dist worksteal
 .PHONY: help demo test test-quick jepsen-smoke jepsen-full check-checkers check-controls bench \
 	bench-all bench-growth bench-peers lint fmt docs definitions wheel clean
 .PHONY: mutants test-other test-properties interop interop-java interop-go interop-node interop-apache \
-	interop-standstill interop-traces
+	interop-kombu interop-standstill interop-traces
 
 help:
 	@echo "make demo   a three-replica cluster that survives kill -9 of its leader"
@@ -106,6 +106,10 @@ interop-java: $(STAMP)
 
 interop-go interop-node: interop-%: $(STAMP)
 	PYTHONPATH=. $(BIN)/python -m interop.run --client $*
+
+# kombu's own tests of transports, against the processes of `dledger up`: docs/celery.md
+interop-kombu: $(STAMP)
+	PYTHONPATH=. $(BIN)/python -m interop.celery.run kombu
 
 # One trace through services in Python and Java, with OpenTelemetry's agent (JDK, Maven).
 interop-traces: $(STAMP)

@@ -137,15 +137,12 @@ BROKERS: Final = {
 @contextmanager
 def running(names: list[str], place: Path) -> Iterator[dict[str, Broker]]:
     """Starts the brokers; all run all the time."""
-    from cli.cluster import LocalCluster, free_port_base
-    from cli.cluster.layout import ClusterSpec
-    from interop.celery.servers import RabbitMQ, Redis
+    from interop.celery.servers import Dledger, RabbitMQ, Redis
 
     found = {}
     with ExitStack() as stack:
         if "dledger" in names:
-            cluster = LocalCluster(place / "dledger", ClusterSpec(port_base=free_port_base(10)))
-            found["dledger"] = Broker(f"dledger://{stack.enter_context(cluster).nameserver}")
+            found["dledger"] = Broker(stack.enter_context(Dledger(place / "dledger")).url)
         if "redis" in names:
             server = stack.enter_context(Redis(place / "redis"))
             found["redis"] = Broker(server.url)

@@ -21,20 +21,23 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from dledger.testing import LocalCluster
-from interop.celery.servers import RabbitMQ, Redis, Server
+from interop.celery.servers import Dledger, RabbitMQ, Redis, Server
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 COUNTDOWN_MAX_S: Final = 30.0
 SILENCE_MAX_S: Final = 120.0  # without a task that runs, the rest will not
 SENDERS: Final = 8
-BROKERS: Final = ("dledger", "redis", "rabbitmq")
+BROKERS: Final[dict[str, Callable[[Path], Dledger | Server]]] = {
+    "dledger": Dledger,
+    "redis": partial(Redis, synced="always"),
+    "rabbitmq": RabbitMQ,
+}
 
 
 class Workers:
@@ -104,17 +107,19 @@ def send(count: int) -> None:
 def kill(
     workers: Workers, kill_server: Callable[[], None], every_s: float, end: threading.Event
 ) -> None:
-    """Kills a worker or a server again and again."""
-    kills, next_s = 0, time.monotonic() + every_s
+    """Kills a worker and a server in turn, at random moments that every broker gets alike."""
+    chance = random.Random(0)
+    kills, next_s = 0, time.monotonic() + every_s * chance.uniform(0.5, 1.5)
     while not end.wait(0.5):
         workers.replace_ended()
         if time.monotonic() < next_s:
             continue
-        kills, next_s = kills + 1, time.monotonic() + every_s
+        kills, next_s = kills + 1, time.monotonic() + every_s * chance.uniform(0.5, 1.5)
         if kills % 2:
             workers.kill_one()
         else:
             kill_server()
+    print(f"killed: {kills - kills // 2} workers, {kills // 2} servers")
 
 
 def ran(file: Path) -> tuple[Counter[int], list[float]]:
@@ -133,41 +138,22 @@ def wait(file: Path, count: int) -> None:
         time.sleep(0.5)
 
 
-@contextmanager
-def broker(name: str, place: Path) -> Iterator[tuple[str, Callable[[], None]]]:
-    """Gives a URL, and what kills a server and starts it again."""
-    if name == "dledger":
-        with LocalCluster() as cluster:
-
-            def kill_leader() -> None:
-                cluster.kill_leader()
-                cluster.restart()
-
-            yield f"dledger://{cluster.nameserver}", kill_leader
-        return
-    server: Server = Redis(place, synced="always")
-    if name == "rabbitmq":
-        server = RabbitMQ(place)
-    with server:
-        yield server.url, server.restart
-
-
 def main() -> int:
     """Runs it."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tasks", type=int, default=300)
     parser.add_argument("--workers", type=int, default=2)
-    parser.add_argument("--every", type=float, default=8.0, help="seconds between two kills")
+    parser.add_argument("--every", type=float, default=8.0, help="mean seconds between kills")
     parser.add_argument("--broker", choices=BROKERS, default="dledger")
     given = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as place,
-        broker(given.broker, Path(place) / "server") as (url, kill_server),
+        BROKERS[given.broker](Path(place) / "server") as server,
     ):
         file = Path(place) / "ran"
-        os.environ |= {"KILLS_BROKER": url, "KILLS_FILE": str(file), "PYTHONPATH": str(ROOT)}
+        os.environ |= {"KILLS_BROKER": server.url, "KILLS_FILE": str(file), "PYTHONPATH": str(ROOT)}
         workers, end = Workers(given.workers), threading.Event()
-        killer = threading.Thread(target=kill, args=(workers, kill_server, given.every, end))
+        killer = threading.Thread(target=kill, args=(workers, server.restart, given.every, end))
         began = time.monotonic()
         try:
             killer.start()

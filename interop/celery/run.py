@@ -19,25 +19,24 @@ import shutil
 import socket
 import subprocess
 import sys
-import tarfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
 from benchmarks.peers.conda import MissingError
-from dledger.testing import LocalCluster
-from interop.celery.servers import Redis
+from interop.celery.servers import Dledger, Redis
 
 HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[1]
 BUILD: Final = ROOT / "build" / "interop" / "celery"
 PASSED: Final = "PASSED"
-NEEDS: Final = (
-    *("pytest-celery", "pytest-rerunfailures", "pytest-subtests", "pytest-order", "redis"),
-    *("sqlalchemy", "cryptography"),
-)
+NEEDS: Final = {
+    "kombu": ("pytest-rerunfailures", "redis"),
+    "celery": ("pytest-rerunfailures", "redis", "pytest-celery", "pytest-order", "sqlalchemy"),
+}
 SUITE: Final = ("t/integration", "--ignore=t/integration/test_backend.py")  # that is Azure's
 
 # What does not pass, by a part of its name, and why.
@@ -62,8 +61,7 @@ def sources(package: str) -> Path:
         wanted = f"{package}=={version(package)}"
         pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary=:all:"]
         subprocess.run([*pip, "--no-build-isolation", wanted], cwd=BUILD, check=True)
-        with tarfile.open(BUILD / f"{name}.tar.gz") as archive:
-            archive.extractall(BUILD, filter="data")
+        subprocess.run(["tar", "-xf", f"{name}.tar.gz"], cwd=BUILD, check=True)
     return place
 
 
@@ -130,41 +128,51 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--redis", action="store_true", help="on Redis, for comparison")
     parser.add_argument("--broker", help="a cluster that runs, as dledger://HOST:PORT")
     given = parser.parse_args()
-    given.suites = given.suites or ["kombu", "celery"]
+    given.suites = given.suites or list(NEEDS)
+    if unknown := set(given.suites) - set(NEEDS):
+        parser.error(f"no such suite: {', '.join(sorted(unknown))}")
     return given
 
 
-@contextmanager
-def broker(given: argparse.Namespace, results: str) -> Iterator[str]:
-    """Gives the URL of the broker to test."""
-    if given.redis or given.broker:
-        yield given.broker or results.removesuffix("0") + "1"  # another database
-        return
-    with LocalCluster() as cluster:
-        yield f"dledger://{cluster.nameserver}"
+def servers(given: argparse.Namespace, stack: ExitStack) -> dict[str, str]:
+    """Starts the servers that are needed; returns what tells the suites of them.
+
+    Raises:
+        MissingError: There is no Redis.
+    """
+    place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dledger-celery-")))
+    nobody = stack.enter_context(socket.socket())
+    nobody.bind(("127.0.0.1", 0))  # and does not listen: it refuses, and nobody else can
+    found = {
+        "TEST_NOBODY": f"dledger://127.0.0.1:{nobody.getsockname()[1]}",
+        "WORKER_LOGLEVEL": "INFO",  # two cases look for log lines
+    }
+    if given.redis or "celery" in given.suites:
+        redis = stack.enter_context(Redis(place / "redis"))
+        found |= {
+            "TEST_BACKEND": redis.url,
+            "TEST_BROKER": redis.url.removesuffix("0") + "1",  # another database
+            "REDIS_HOST": "127.0.0.1",
+            "REDIS_PORT": str(redis.port),
+            "REDIS_6379_TCP": str(redis.port),
+        }
+    if not given.redis:
+        found["TEST_BROKER"] = given.broker or stack.enter_context(Dledger(place / "dledger")).url
+    return found
 
 
 def main() -> int:
     """Runs what is asked for."""
     given = arguments()
-    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", *NEEDS], check=True)
+    needs = [package for suite in given.suites for package in NEEDS[suite]]
+    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", *needs], check=True)
     surprises = 0
-    try:
-        results = Redis(BUILD / "results")
-    except MissingError as error:
-        print(error, file=sys.stderr)
-        return 2
-    with results, broker(given, results.url) as url, socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # and does not listen: it refuses, and nobody else can
-        environment = {
-            "TEST_BROKER": url,
-            "TEST_NOBODY": f"dledger://127.0.0.1:{nobody.getsockname()[1]}",
-            "TEST_BACKEND": results.url,
-            "WORKER_LOGLEVEL": "INFO",  # two cases look for log lines
-            "REDIS_HOST": "127.0.0.1",
-            "REDIS_PORT": str(results.port),
-            "REDIS_6379_TCP": str(results.port),
-        }
+    with ExitStack() as stack:
+        try:
+            environment = servers(given, stack)
+        except MissingError as error:
+            print(error, file=sys.stderr)
+            return 2
         for suite in given.suites:
             place, tests = sources(suite), given.tests
             if suite == "kombu":

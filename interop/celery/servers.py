@@ -1,4 +1,4 @@
-"""Redis and RabbitMQ on loopback, to compare with."""
+"""The processes of `dledger up`, and Redis and RabbitMQ to compare with, on loopback."""
 
 from __future__ import annotations
 
@@ -10,9 +10,30 @@ from typing import ClassVar, Final, Self
 from benchmarks.peers.conda import installed
 from benchmarks.peers.rabbitmq_node import Nodes
 from benchmarks.peers.servers import Servers
-from cli.cluster import check_port_free, free_port_base
+from cli.cluster import LocalCluster, check_port_free, free_port_base
+from cli.cluster.layout import ClusterSpec
 
 _PORTS: Final = 3
+
+
+class Dledger(LocalCluster):
+    """A nameserver and three replicas. Ended when the block ends."""
+
+    def __init__(self, directory: Path) -> None:
+        """Starts nothing."""
+        super().__init__(directory, ClusterSpec(port_base=free_port_base(10)))
+
+    @property
+    def url(self) -> str:
+        """What Celery is given."""
+        return f"dledger://{self.nameserver}"
+
+    def restart(self) -> None:
+        """Kills the leader as `kill -9` does, and starts it again on its data."""
+        leader = self.wait_serving().groups[0].leader
+        assert leader is not None
+        self.kill(leader)
+        self.start_one(leader)
 
 
 class Server(ABC):

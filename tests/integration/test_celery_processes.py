@@ -1,0 +1,148 @@
+"""`celery worker` as a process, with each pool: leaders that die, and the ways in which it ends."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from celery import Celery
+
+from dledger import Admin
+from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
+
+TASKS = """
+import os, signal, time
+from celery import Celery, bootsteps
+
+LEASE_S = int(os.environ["LEASE_S"])
+app = Celery("tasks")
+app.conf.update(
+    task_acks_late=True,
+    task_reject_on_worker_lost=True,
+    broker_transport_options={"visibility_timeout": LEASE_S, "delivery_limit": 3},
+)
+
+def note(word):
+    with open("notes", "a") as file:
+        file.write(f"{word}\\n")
+
+app.task(name="note")(note)
+
+@app.steps["consumer"].add
+class Stop(bootsteps.StartStopStep):
+    def stop(self, consumer):
+        note("stopped")
+
+@app.task(name="relay")
+def relay(word):
+    app.send_task("note", [word])
+
+@app.task(name="long")
+def long():
+    note("began")
+    while not os.path.exists("enough"):
+        time.sleep(0.02)
+    note("ended")
+
+@app.task(name="fatal")
+def fatal():
+    note("fatal")
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+class Shop:
+    """An application with queues of its own."""
+
+    def __init__(self, cluster, folder):
+        (folder / "tasks.py").write_text(TASKS)
+        (folder / "notes").touch()
+        self.folder = folder
+        self.name = folder.name
+        self.url = f"dledger://{cluster.nameserver.replace('127.0.0.1', 'localhost')}/{self.name}"
+        self.app = Celery(broker=self.url, set_as_current=False)
+        self._workers = []
+
+    def start_worker(self, pool, lease_s=60):
+        arguments = ["-A", "tasks", "-b", self.url, "worker", "-c", "2", "-P", pool, "-l", "INFO"]
+        worker = subprocess.Popen(
+            [sys.executable, "-m", "celery", *arguments],
+            cwd=self.folder,
+            env={**os.environ, "LEASE_S": str(lease_s)},
+            start_new_session=True,
+        )
+        self._workers.append(worker)
+        return worker
+
+    def notes(self):
+        return Counter((self.folder / "notes").read_text().split())
+
+    def wait_for(self, word, times=1):
+        wait_until(lambda: self.notes()[word] >= times, self.notes, within_s=120)
+
+    def close(self):
+        for worker in self._workers:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(worker.pid, signal.SIGKILL)
+            worker.wait()
+        self.app.close()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def shop(cluster, tmp_path):
+    with contextlib.closing(Shop(cluster, tmp_path)) as shop:
+        yield shop
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "eventlet"])
+def test_a_worker_outlives_leaders_and_finishes_its_task_when_told_to_end(cluster, shop, pool):
+    worker = shop.start_worker(pool)
+    shop.app.send_task("long")
+    shop.wait_for("began")
+    for word in ("first", "second"):
+        cluster.kill_leader()
+        shop.app.send_task("relay", [word])
+        shop.wait_for(word)
+        cluster.restart()
+    assert shop.app.control.ping(timeout=60, limit=1)
+    worker.terminate()
+    shop.wait_for("stopped")
+    (shop.folder / "enough").touch()
+    assert worker.wait(120) == 0
+    assert shop.notes() == dict.fromkeys(["began", "first", "second", "stopped", "ended"], 1)
+    with Admin(nameserver=cluster.nameserver) as admin:
+        done = [queue.consumer_offset for queue in admin.consumer_progress(f"{shop.name}|celery")]
+    assert sum(done) == 5
+
+
+@pytest.mark.parametrize("how", [signal.SIGQUIT, signal.SIGKILL], ids=["cold", "killed"])
+def test_a_task_that_is_broken_off_goes_to_another_worker(shop, how):
+    worker = shop.start_worker("prefork", lease_s=3)
+    shop.app.send_task("long")
+    shop.wait_for("began")
+    (os.killpg if how is signal.SIGKILL else os.kill)(worker.pid, how)
+    worker.wait(120)
+    assert not shop.notes()["ended"]
+    (shop.folder / "enough").touch()
+    shop.start_worker("solo")
+    shop.wait_for("ended")
+
+
+def test_a_task_that_kills_its_process_becomes_a_dead_letter(cluster, shop):
+    shop.start_worker("prefork")
+    shop.app.send_task("fatal")
+    dead = f"%DLQ%{shop.name}|celery"
+    with Admin(nameserver=cluster.nameserver) as admin:
+        wait_until(lambda: dead in admin.topics(), shop.notes, within_s=120)
+        wait_until(lambda: sum(queue.offset_max for queue in admin.bounds(dead)) == 1)
+    assert shop.notes() == {"fatal": 3}
