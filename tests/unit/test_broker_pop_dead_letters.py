@@ -134,3 +134,10 @@ def test_a_full_disk_takes_no_word_of_what_is_put_off(monkeypatch: Any) -> None:
     letters.asked[0](FlowControlError("too much"))
     assert letters.proposed == []
     assert not letters.is_under_way(PLACE)
+
+
+def test_nothing_is_stored_while_the_topic_of_dead_letters_cannot_be_made(monkeypatch: Any) -> None:
+    letters, refusal = Letters(), FlowControlError("too many topics")
+    monkeypatch.setattr(letters._catalog, "ensure_topic", lambda _, made: made(None, refusal))
+    assert letters.ask() == 0
+    assert [put_off.changes[0].offset for put_off in letters.proposed] == [7]

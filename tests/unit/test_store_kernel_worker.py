@@ -8,12 +8,13 @@ import threading
 import pytest
 
 from dledger.errors import DiskFailureError
-from store.log import kernel_sync
+from store.log import kernel_sync, kernel_worker
 from store.log.commit_log import CommitLog
 from store.log.config import StoreConfig
 from store.log.kernel_sync import KernelSync
 from store.log.kernel_worker import KernelSyncWorker
 from store.log.sync_worker import ThreadSyncWorker
+from tests.support.waiting import until
 
 DEADLINE_S = 60.0
 
@@ -187,4 +188,35 @@ def test_where_the_kernel_cannot_a_thread_syncs(tmp_path, monkeypatch):
     monkeypatch.undo()
     log = CommitLog.open(tmp_path / "b", StoreConfig(flush="async"))
     assert isinstance(log._group._worker, ThreadSyncWorker)
+    log.close()
+
+
+async def test_stopping_finishes_what_is_under_way_and_leaves_nothing_open(file):
+    kernel, source, work = HeldKernel(), Source(), Work(file)
+    worker = KernelSyncWorker(kernel)
+    worker.start(source)
+    source.waiting.append(work)
+    worker.wake()
+    worker.stop()
+    assert work.steps == ["finished"]
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(kernel.descriptor)
+
+
+async def test_the_mark_is_synced_once_and_then_an_idle_log_rests(tmp_path, monkeypatch):
+    monkeypatch.setattr(kernel_worker, "SYNC_INTERVAL_S", 0.01)
+    kernel = HeldKernel()
+    worker = KernelSyncWorker(kernel)
+    log = CommitLog.open(tmp_path, sync_worker=worker)
+    log.append(1, 1, b"first")
+    log.sync()
+    syncs = log.statistics().sync_count
+    log.append(2, 1, b"second")
+    log.request_sync()
+    await until(lambda: kernel.begun)
+    kernel.end()
+    await until(lambda: log.durable_index == 2)
+    assert log.statistics().sync_count == syncs + 1
+    await until(lambda: worker._mark_timer is None, "no more looks at the mark")
+    assert len(kernel.begun) <= 1
     log.close()
