@@ -95,7 +95,7 @@ def disturbed() -> Iterator[None]:
                 kept.pop(random.randrange(len(kept)))
 
     with ExitStack() as stack:
-        stack.enter_context(_wrapped(VirtualLoop, "_run_once", churn))
+        stack.enter_context(_wrapped(VirtualLoop, "_prepare_turn", churn))
         stack.enter_context(_wrapped(Disk, "_called", delay))
         stack.enter_context(_wrapped(LmdbEnvironment, "write", delay))
         yield
