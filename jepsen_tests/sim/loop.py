@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 import heapq
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -103,6 +104,13 @@ class _Timer(asyncio.TimerHandle):
         self._when = when
         self._scheduled = True
 
+    def cancel(self) -> None:
+        """Does in one step what asyncio's does in three."""
+        if not self._cancelled:
+            self._cancelled = True
+            self._loop._timer_cancelled_count += self._scheduled
+            self._callback, self._args = None, ()
+
 
 class VirtualTask(asyncio.Task[Any]):
     """A task whose place in sets is decided by when it was made, not by where it lies."""
@@ -135,6 +143,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
     """Runs what is ready, then lets time jump to the next timer."""
 
     network: Connecting
+    get_debug = bool  # every future asks: False, without a call into Python
 
     def __init__(self) -> None:
         super().__init__()
@@ -147,7 +156,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
         self.problems: list[str] = []
         self.processes: list[Process] = []
         self._tasks_made = 0
-        self.set_task_factory(self._make_task)
+        self.create_future = functools.partial(asyncio.Future, loop=self)
         self.set_exception_handler(self._note_problem)
 
     def time(self) -> float:
@@ -172,8 +181,9 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
 
     def create_task(self, coro: Any, **settings: Any) -> Any:
         """Creates a task and keeps it alive to the end of the run."""
-        task = super().create_task(coro, **settings)
-        task._log_destroy_pending = False
+        self._tasks_made += 1
+        task = VirtualTask(self._tasks_made, coro, loop=self, **settings)
+        task._log_destroy_pending = False  # type: ignore[attr-defined]
         context = settings.get("context")
         process = PROCESS.get() if context is None else context.get(PROCESS)
         if process is not None:
@@ -182,10 +192,6 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
             if len(tasks) > 512:
                 process.tasks = [kept for kept in tasks if not kept.done()]
         return task
-
-    def _make_task(self, _loop: Any, coro: Any, **settings: Any) -> VirtualTask:
-        self._tasks_made += 1
-        return VirtualTask(self._tasks_made, coro, loop=self, **settings)
 
     async def create_server(
         self, factory: Any, host: Any = None, port: Any = None, **_: Any

@@ -15,7 +15,7 @@ from broker.disk import retention
 from broker.popping import choice
 from broker.reading import pull
 from broker.topics import changes
-from store.state import cleaning, lmdb_env
+from store.state import cleaning, lmdb_env, mapped_pages
 
 # Each decides only how much is looked at, taken or removed at once.
 _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
@@ -33,6 +33,7 @@ _ALWAYS = (
     (changes, "CHECK_S", 0.4),
     (changes, "QUIET_S", 0.4),
     (lmdb_env, "CLEARS_PAGES", True),
+    (mapped_pages, "_USES_PER_LOOK", 1 << 30),  # it would look at the memory of the real process
 )
 
 
