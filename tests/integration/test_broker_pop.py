@@ -87,10 +87,10 @@ def test_a_waiting_pop_gets_the_message_when_it_comes(tmp_path):
 def test_a_pop_of_a_lost_connection_waits_no_longer(tmp_path):
     async def scenario(broker, client, popper):
         other = TestClient(client.address)
-        waiting = asyncio.create_task(Popper(other, "t").pop(poll_ms=20_000))
+        waiting = asyncio.create_task(Popper(other, "t").pop(poll_ms=60_000))
         await until(lambda: pops_waiting(client, 1), "the pop waits")
         await other.close()
-        await until(lambda: pops_waiting(client, 0), "the pop is forgotten")
+        await until(lambda: pops_waiting(client, 0), "the pop is forgotten before its time", 30)
         with pytest.raises(DLedgerError):
             await waiting
 

@@ -26,6 +26,8 @@ from dledger.remoting.headers import (
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
+eventually = until  # for programs that were written against the helpers of released versions
+
 FAST_RAFT = {
     "heartbeat_ms": 20,
     "election_timeout_min_ms": 100,
