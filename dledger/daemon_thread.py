@@ -83,8 +83,6 @@ class DaemonThread:
         self._runs = True
         if has_gevent():
             without_gevent("_thread", "start_new_thread")(self._run_and_end_hub, ())
-        elif has_eventlet():
-            import_module("eventlet").spawn_n(self._run)  # a `Thread` would swallow Ctrl-C
         else:
             self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
             self._thread.start()

@@ -174,6 +174,21 @@ tell("ended")
     assert told == [["handled"], ["ended"]]
 
 
+def test_ctrl_c_within_a_green_loop_reaches_the_program_and_costs_no_message(cluster):
+    program = """
+try:
+    with Producer("web", nameserver=nameserver) as producer:
+        for _ in range(300):
+            producer.submit(Message(topic, b"x"))
+        producer._loop.call_soon(signal.raise_signal, signal.SIGINT)
+        time.sleep(100)
+except KeyboardInterrupt:
+    tell("interrupted")
+"""
+    told = run_program(cluster, "interrupted", program, first=PATCHES["eventlet"])
+    assert (told, stored(cluster, "interrupted")) == ([["interrupted"]], 300)
+
+
 def test_tls(cluster, library):
     program = """
 with Producer("web", nameserver=nameserver, tls=TlsConfig(verify=False)) as producer:
@@ -183,7 +198,9 @@ with Producer("web", nameserver=nameserver, tls=TlsConfig(verify=False)) as prod
     assert stored(cluster, f"tls-{library}") == 1
 
 
-def test_a_cluster_for_tests_runs_among_eventlets_threads():
+@pytest.mark.parametrize("hub", ["epolls", "asyncio"])
+def test_a_cluster_for_tests_runs_among_eventlets_threads(monkeypatch, hub):
+    monkeypatch.setenv("EVENTLET_HUB", hub)
     program = """
 with LocalCluster(replicas=1) as cluster, Producer("web", nameserver=cluster.nameserver) as web:
     tell(web.send(Message("t", b"x")).queue_offset)

@@ -7,19 +7,25 @@ system. So there a client has no such thread: its loop waits in eventlet's hub, 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import os
 import selectors
+import signal
 import sys
+import traceback
 import weakref
+from collections.abc import Callable
 from importlib import import_module
+from types import FrameType
 from typing import Any
 
 
 def green_loop() -> asyncio.AbstractEventLoop:
     """Returns a loop for the green thread that asks; the others do not notice that it runs."""
     _watch_switches()
-    _aside[import_module("greenlet").getcurrent()] = _Aside()
+    aside = _aside[import_module("greenlet").getcurrent()] = _Aside()
+    aside.swap()
     return asyncio.SelectorEventLoop(_Selector())
 
 
@@ -36,7 +42,26 @@ class _Selector(selectors.SelectSelector):
         ready = super().select(timeout)
         while os.getpid() != self._pid:
             import_module("eventlet.hubs").get_hub().switch()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            handler = signal.getsignal(number)
+            if callable(handler) and not isinstance(handler, _Elsewhere):
+                with contextlib.suppress(ValueError):  # not the main thread: no handler runs here
+                    signal.signal(number, _Elsewhere(handler))
         return ready
+
+
+class _Elsewhere:
+    """A signal's handler that never runs in a loop: what it raises would tear the client's work."""
+
+    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+        self._handler = handler
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        is_switching = any(at.f_globals is globals() for at, _ in traceback.walk_stack(frame))
+        if is_switching or import_module("greenlet").getcurrent() in _aside:
+            import_module("eventlet").spawn_n(self._handler, number, frame)
+        else:
+            self._handler(number, frame)
 
 
 class _Aside:
