@@ -39,6 +39,7 @@ NEEDS: Final = {
 }
 SUITE: Final = ("t/integration", "--ignore=t/integration/test_backend.py")  # that is Azure's
 
+_AFTER_OTHERS: Final = "fails after the cases before it, on Redis too; passes alone"
 # What does not pass, by a part of its name, and why.
 EXPECTED: Final = {
     "test_Priority::test_publish_consume": "asks once for what comes bit by bit",
@@ -49,6 +50,10 @@ EXPECTED: Final = {
     "on_rabbitmq_msg_duplication": "sends what JSON cannot hold; with Redis it is left out, too",
     "fail_multiple_on_body_failure": "wants 42 tasks in the order of sending, and at once",
     "test_Inspect::test_scheduled": "tasks wait in the broker, not in workers: `celery waiting`",
+    "test_pubsub_subscribe_churn": _AFTER_OTHERS,
+    "test_pubsub_reentrant_cancel": _AFTER_OTHERS,
+    "test_trace_log_arguments": _AFTER_OTHERS,
+    "test_pidbox_reset_after_repeated": _AFTER_OTHERS,
 }
 
 
