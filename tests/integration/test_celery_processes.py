@@ -130,6 +130,9 @@ def test_a_task_that_is_broken_off_goes_to_another_worker(shop, how):
     worker = shop.start_worker("prefork", lease_s=3)
     shop.app.send_task("long")
     shop.wait_for("began")
+    # Celery waits for the end of a task of whose beginning its main process has not heard yet.
+    inspect = shop.app.control.inspect(timeout=10, limit=1)
+    wait_until(lambda: any((inspect.active() or {}).values()), "the task is active")
     (os.killpg if how is signal.SIGKILL else os.kill)(worker.pid, how)
     worker.wait(120)
     assert not shop.notes()["ended"]
