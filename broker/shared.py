@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ from dledger.remoting.commands import Command
 from store.state.state_store import StateStore
 
 
+@functools.cache
 def program_version() -> str:
     """Returns the installed version of this program; empty if it was not installed."""
     try:

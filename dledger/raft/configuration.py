@@ -68,12 +68,12 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     @property
     def voters(self) -> tuple[str, ...]:
         """The replicas that count."""
-        return tuple(member.id for member in self.members if member.is_voter)
+        return tuple([member.id for member in self.members if member.is_voter])
 
     @property
     def learners(self) -> tuple[str, ...]:
         """The replicas that are catching up."""
-        return tuple(member.id for member in self.members if not member.is_voter)
+        return tuple([member.id for member in self.members if not member.is_voter])
 
     @property
     def majority(self) -> int:

@@ -86,9 +86,10 @@ _decode = msgspec.msgpack.Decoder(dict[str, Any]).decode
 
 def encode_message(message: dict[str, Any]) -> list[Buffer]:
     """Returns the frame as buffers to be written one after the other; records are not copied."""
-    records: Sequence[Buffer] = message.get("records", ())
+    records: Sequence[Buffer] = ()
     if "records" in message:
-        message = {key: value for key, value in message.items() if key != "records"}
+        message = message.copy()
+        records = message.pop("records")
     header = _encode(message)
     size = 2 + len(header) + sum(map(len, records))
     if size > RAFT_FRAME_BYTES_MAX:
@@ -132,6 +133,11 @@ class MessageDecoder:
         Raises:
             RemoteProtocolError: A length is impossible. The stream cannot be used any more.
         """
+        if not self._buffer and len(data) >= PREFIX.size:
+            total, header_size = PREFIX.unpack_from(data)
+            if len(data) == 4 + total and 2 + header_size <= total <= self._frame_bytes_max:
+                body = PREFIX.size + header_size  # of one whole frame, as it usually comes
+                return [(bytes(data[PREFIX.size : body]), bytes(data[body:]))]
         self._buffer += data
         frames: list[tuple[bytes, bytes]] = []
         position = 0

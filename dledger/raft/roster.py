@@ -42,7 +42,8 @@ class Roster(SyncObj):  # type: ignore[misc]
     def _begin(self) -> None:
         """Begins a call from outside: all of it sees this time."""
         self._time.now = self._clock.monotonic()
-        engine_clock.set(self._time)
+        if engine_clock.get() is not self._time:  # which is cheaper than setting it
+            engine_clock.set(self._time)
 
     def configuration(self) -> Configuration:
         """Returns the configuration that counts."""
