@@ -195,8 +195,8 @@ class SimulatedFileSystem:
 
     def write(self, file: int, position: int, buffers: Sequence[Buffer]) -> None:
         """Writes within the file, or extends it."""
-        self._call("write", self._path(file))
-        inode = self._inode(file)
+        path, inode = self._opened(file)
+        self._call("write", path)
         data = b"".join(buffers)
         if position + len(data) > len(inode.data):
             self._take_space(position + len(data) - len(inode.data))
@@ -210,9 +210,9 @@ class SimulatedFileSystem:
 
     def sync(self, file: int) -> None:
         """Makes content and length durable."""
-        inode = self._inode(file)
+        path, inode = self._opened(file)
         try:
-            self._call("sync", self._path(file))
+            self._call("sync", path)
         except OSError:
             inode.lose()
             raise
@@ -292,14 +292,18 @@ class SimulatedFileSystem:
         return file
 
     def _inode(self, file: int) -> _Inode:
-        self._check_power()
-        if file not in self._open:
-            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-        return self._open[file][1]
+        return self._opened(file)[1]
 
     def _path(self, file: int) -> Path:
-        self._inode(file)
-        return self._open[file][0]
+        return self._opened(file)[0]
+
+    def _opened(self, file: int) -> tuple[Path, _Inode]:
+        if self._is_off:
+            raise PowerLossError
+        try:
+            return self._open[file]
+        except KeyError:
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
 
     def _change(self, change: _NameChange) -> None:
         _apply(self._names, change)

@@ -23,6 +23,12 @@ from jepsen_tests.sim.scenario import Layer, Result, Settings, run_plan
 # stop soon.
 CHUNK = 2
 AHEAD = 2
+_ENVIRONMENT = {
+    "PYTHONHASHSEED": "0",  # so that sets have one order
+    # glibc keeps what one run frees for the next, which spares thousands of page faults.
+    "MALLOC_TRIM_THRESHOLD_": str(256 << 20),
+    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,7 +149,7 @@ def explore(job: Job, on_result: Callable[[Result], None] | None = None) -> Summ
     begin = time.monotonic()
     end = job.first + job.seeds
     starts = iter(range(job.first, end, CHUNK))
-    with _fixed_hashes():
+    with _for_workers():
         pool = ProcessPoolExecutor(job.jobs, mp_context=multiprocessing.get_context("spawn"))
     interrupted = False
     with pool, _terminable():
@@ -152,7 +158,7 @@ def explore(job: Job, on_result: Callable[[Result], None] | None = None) -> Summ
         while True:
             try:
                 while len(pending) < wanted and (start := next(starts, None)) is not None:
-                    with _fixed_hashes(), _deaf_children():  # they start at the first submissions
+                    with _for_workers(), _deaf_children():  # they start at the first submissions
                         pending.add(pool.submit(run_seeds, job, start, min(start + CHUNK, end)))
                 if not pending:
                     break
@@ -243,7 +249,7 @@ def run_seed(job: Job, seed: int, write_trace: Callable[[str], None] | None = No
 
 def replay(job: Job, seed: int) -> Result:
     """Runs one seed again, in a fresh process, and prints its trace there."""
-    with _fixed_hashes():
+    with _for_workers():
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(1, mp_context=context) as pool:
             return pool.submit(_replay, job, seed).result()
@@ -278,14 +284,15 @@ def _write(file: Any, line: str) -> None:
 
 
 @contextmanager
-def _fixed_hashes() -> Iterator[None]:
-    """Children started here hash texts alike, so that sets have one order."""
-    before = os.environ.get("PYTHONHASHSEED")
-    os.environ["PYTHONHASHSEED"] = "0"
+def _for_workers() -> Iterator[None]:
+    """Children started here have `_ENVIRONMENT`."""
+    before = {name: os.environ.get(name) for name in _ENVIRONMENT}
+    os.environ.update(_ENVIRONMENT)
     try:
         yield
     finally:
-        if before is None:
-            del os.environ["PYTHONHASHSEED"]
-        else:
-            os.environ["PYTHONHASHSEED"] = before
+        for name, value in before.items():
+            if value is None:
+                del os.environ[name]
+            else:
+                os.environ[name] = value

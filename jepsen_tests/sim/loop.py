@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import heapq
 from collections import deque
 from collections.abc import Callable, Coroutine
+from heapq import heapify, heappop, heappush
 from typing import Any, Protocol, TypeVar
 
 from store.simulated_files import PowerLossError
@@ -219,7 +219,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
         """Schedules a timer. Those of one moment run in the order in which they were set."""
         timer = _Timer(when, callback, args, self, context)
         self._sequence += 1
-        heapq.heappush(self._timers, (when, self._sequence, timer))
+        heappush(self._timers, (when, self._sequence, timer))
         return timer
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
@@ -227,7 +227,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
         when = self._now + (delay if delay >= TICK_S or delay <= 0 else TICK_S)
         timer = _Timer(when, callback, args, self, context)
         self._sequence += 1
-        heapq.heappush(self._timers, (when, self._sequence, timer))
+        heappush(self._timers, (when, self._sequence, timer))
         return timer
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
@@ -243,7 +243,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
                 item[2]._scheduled = False
             else:
                 kept.append(item)
-        heapq.heapify(kept)
+        heapify(kept)
         self._timers = kept
         self._timer_cancelled_count = 0
 
@@ -283,10 +283,10 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
         cancelled = self._timer_cancelled_count
         if cancelled > 64 and cancelled > len(self._timers) // 2:
             self._drop_cancelled()
-        pop, scheduled = heapq.heappop, self._timers
+        scheduled = self._timers
         while scheduled and scheduled[0][2]._cancelled:
             self._timer_cancelled_count -= 1
-            pop(scheduled)[2]._scheduled = False
+            heappop(scheduled)[2]._scheduled = False
         if ready:
             self._still_turns += 1
             if self._still_turns > STALL_TURNS_MAX:
@@ -299,7 +299,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
             raise SimulationStuckError("nothing will ever happen")
         now = self._now
         while scheduled and scheduled[0][0] <= now:
-            timer = pop(scheduled)[2]
+            timer = heappop(scheduled)[2]
             timer._scheduled = False
             ready.append(timer)
 

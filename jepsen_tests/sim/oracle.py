@@ -43,7 +43,8 @@ class Oracle:
         self._commit: dict[str, int] = {}
         self._terms: dict[str, int] = {}
         self._votes: dict[str, tuple[int, str]] = {}  # the newest that each replica has given
-        self._sent: dict[tuple[str, str], tuple[int, int]] = {}  # in the newest second
+        self._sent: dict[tuple[str, str], int] = {}  # in the newest second,
+        self._sent_until = 0  # which ends then
         self.applied_count = 0
         self.elections = 0
         self.installations = 0
@@ -123,10 +124,12 @@ class Oracle:
 
     def sent(self, replica: str, peer: str) -> None:
         """A replica sends to another: not the same again and again, as fast as the network can."""
-        second = int(self._loop.time())
-        since, count = self._sent.get((replica, peer), (second, 0))
-        count = count + 1 if since == second else 1
-        self._sent[replica, peer] = second, count
+        now = self._loop.time()
+        if now >= self._sent_until:
+            self._sent.clear()
+            self._sent_until = int(now) + 1
+        pair = replica, peer
+        count = self._sent[pair] = self._sent.get(pair, 0) + 1
         if count == MESSAGES_MAX:
             self.violated("storm", f"{replica} sends {peer} {count} messages within a second")
 

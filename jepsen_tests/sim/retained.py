@@ -5,6 +5,7 @@ The final reads show only what is left, and the checkers want to know what there
 
 from __future__ import annotations
 
+import functools
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -27,6 +28,11 @@ _LOOK_S = 0.2  # how exactly it is known when the log grew
 
 def value_of(data: memoryview) -> int:
     """Returns the number in a stored message."""
+    return _value_of(bytes(data))
+
+
+@functools.lru_cache(maxsize=1024)  # every replica has the same ones
+def _value_of(data: bytes) -> int:
     return int.from_bytes(decode_stored(data, verify_crc=True).body[:8], "big")
 
 

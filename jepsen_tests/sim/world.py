@@ -244,9 +244,16 @@ class World:
 
     async def observe(self) -> None:
         """Looks at all nodes again and again; runs until cancelled."""
-        while True:
-            self.observe_now()
-            await asyncio.sleep(OBSERVE_S)
+        loop = self.loop
+        cancelled = loop.create_future()
+
+        def look() -> None:  # as a loop with `sleep` would, in half the time
+            if not cancelled.done():
+                self.observe_now()
+                loop.call_later(OBSERVE_S, loop.call_soon, look)
+
+        look()
+        await cancelled
 
     def observe_now(self) -> None:
         """Looks at all nodes once."""
