@@ -245,7 +245,7 @@ class World:
     async def observe(self) -> None:
         """Looks at all nodes again and again; runs until cancelled."""
         loop = self.loop
-        cancelled = loop.create_future()
+        cancelled: asyncio.Future[None] = loop.create_future()
 
         def look() -> None:  # as a loop with `sleep` would, in half the time
             if not cancelled.done():
