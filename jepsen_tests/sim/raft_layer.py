@@ -213,7 +213,7 @@ class Listener:
             name = self._host.name
             candidate = peer_id if message["type"] == "response_vote" else name
             self._world.oracle.voted(name, message["term"], candidate)
-        self._world.oracle.sent(self._host.name, peer_id)
+        self._world.oracle.sent(self._host.name, peer_id, message.get("prevLogIdx", 0))
         return bool(self._send(peer_id, message))
 
     def on_serving(self, term: int) -> None:
