@@ -148,6 +148,14 @@ def test_replicas_do_not_flood_each_other(five: Five) -> None:
     assert [found.rule for found in oracle.violations] == ["storm"]
 
 
+def test_entries_that_are_sent_once_are_no_flood_but_again_they_are(five: Five) -> None:
+    oracle, _ = five
+    for violations in ([], ["storm"]):
+        for previous in range(1, MESSAGES_MAX + 1):
+            oracle.sent("r0", "r1", previous)
+        assert [found.rule for found in oracle.violations] == violations
+
+
 def test_a_replica_votes_once_in_a_term(five: Five) -> None:
     oracle, _ = five
     for term, candidate in ((2, "r1"), (2, "r1"), (3, "r0"), (4, "r2")):
