@@ -45,7 +45,7 @@ class Oracle:
         self._votes: dict[str, tuple[int, str]] = {}  # the newest that each replica has given
         self._sent: dict[tuple[str, str], int] = {}  # in the newest second,
         self._sent_until = 0  # which ends then
-        self._furthest: dict[tuple[str, str], int] = {}
+        self._appends: set[tuple[str, str, int]] = set()
         self.applied_count = 0
         self.elections = 0
         self.installations = 0
@@ -126,17 +126,17 @@ class Oracle:
     def sent(self, replica: str, peer: str, previous: int = 0) -> None:
         """A replica sends to another: not the same again and again, as fast as the network can.
 
-        An append names the `previous` entry. One that goes further than all in this second is new.
+        An append names the `previous` entry; the first one that does so in a second is no repeat.
         """
         now = self._loop.time()
         if now >= self._sent_until:
             self._sent.clear()
-            self._furthest.clear()
+            self._appends.clear()
             self._sent_until = int(now) + 1
-        pair = replica, peer
-        if previous > self._furthest.get(pair, 0):
-            self._furthest[pair] = previous
+        if previous and (append := (replica, peer, previous)) not in self._appends:
+            self._appends.add(append)
             return
+        pair = replica, peer
         count = self._sent[pair] = self._sent.get(pair, 0) + 1
         if count == MESSAGES_MAX:
             self.violated("storm", f"{replica} sends {peer} {count} messages within a second")

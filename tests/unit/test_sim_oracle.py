@@ -150,6 +150,7 @@ def test_replicas_do_not_flood_each_other(five: Five) -> None:
 
 def test_entries_that_are_sent_once_are_no_flood_but_again_they_are(five: Five) -> None:
     oracle, _ = five
+    oracle.sent("r0", "r1", 2 * MESSAGES_MAX)  # before it knows how much the other lacks
     for violations in ([], ["storm"]):
         for previous in range(1, MESSAGES_MAX + 1):
             oracle.sent("r0", "r1", previous)
