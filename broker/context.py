@@ -46,7 +46,6 @@ class BrokerContext(Protocol):
         grpc_address: Where 5.x clients are told to reach it, as `host:port`; empty: nowhere.
         boot_ms: When it started.
         pid: Of the process, for people.
-        program_version: Of this program.
         shared_host: Returns the address that goes with the leadership, packed, while it is here.
     """
 
@@ -63,7 +62,6 @@ class BrokerContext(Protocol):
     grpc_address: str
     boot_ms: int
     pid: int
-    program_version: str
 
     @property
     def on_fatal(self) -> Callable[[BaseException], None]: ...  # noqa: D102 - as above

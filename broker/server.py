@@ -28,7 +28,6 @@ from broker.group.shared_address import SharedAddress
 from broker.grpc.listener import GrpcListener
 from broker.housekeeping import expire_clients, sample_statistics, watch_disk
 from broker.insight.health import Health
-from broker.insight.metrics import BrokerMetrics
 from broker.insight.metrics_server import EVERYBODY, MetricsServer, watchers_of
 from broker.insight.statistics import Counters
 from broker.offsets.commits import OffsetCommits
@@ -448,7 +447,6 @@ class Broker:
             )
         self._server.take_run = processors.send.short.take
         stores.store.rows.on_replaced(self._on_replaced)
-        metrics = BrokerMetrics(context)
         return Parts(
             context=context,
             raft=raft,
@@ -465,12 +463,20 @@ class Broker:
             timers=services.timers,
             transactions=services.transactions,
             live=services.live,
-            metrics=MetricsServer(
-                lambda: chain(metrics.pieces(), self.entrance.metrics()),
-                Health(context, PeerQuestions(client, context.address_of)).why_not_ready,
-                self._watchers,
-                rocketmq_pieces=metrics.rocketmq_pieces,
-            ),
+            metrics=self._metrics_server(context, client),
+        )
+
+    def _metrics_server(self, context: Shared, client: RemotingClient) -> MetricsServer:
+        if self.config.metrics_port is None:
+            return MetricsServer(tuple)  # never started
+        from broker.insight.metrics import BrokerMetrics  # Prometheus' library takes 3 MB
+
+        metrics = BrokerMetrics(context)
+        return MetricsServer(
+            lambda: chain(metrics.pieces(), self.entrance.metrics()),
+            Health(context, PeerQuestions(client, context.address_of)).why_not_ready,
+            self._watchers,
+            rocketmq_pieces=metrics.rocketmq_pieces,
         )
 
     def _on_replaced(self) -> None:

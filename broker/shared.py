@@ -3,11 +3,9 @@
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from importlib.metadata import PackageNotFoundError, version
 
 from broker.access.guard import Guard
 from broker.access.needs import SEE_ALL
@@ -28,15 +26,6 @@ from dledger.clock import Clock
 from dledger.raft.configuration import Member
 from dledger.remoting.commands import Command
 from store.state.state_store import StateStore
-
-
-@functools.cache
-def program_version() -> str:
-    """Returns the installed version of this program; empty if it was not installed."""
-    try:
-        return version("dledger-mq")
-    except PackageNotFoundError:
-        return ""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -75,7 +64,6 @@ class Shared:
     quotas: Quotas = field(default_factory=Quotas)
     guard: Guard | None = None
     pid: int = field(default_factory=os.getpid)
-    program_version: str = field(default_factory=program_version)
     counters: Counters = field(default_factory=Counters)
     shared_host: Callable[[], bytes] = bytes
 

@@ -7,7 +7,6 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Annotated
 
@@ -48,6 +47,7 @@ from cli.web.command import console
 from dledger.config import expand_path
 from dledger.errors import ConfigError, DLedgerError, InvariantError, NotPermittedError
 from dledger.tls.config import VARIABLE
+from dledger.version import VERSION
 
 # The parser's own errors. typer brings its copy of click, whose module is private: the public
 # BadParameter leads to the root of the family.
@@ -187,10 +187,7 @@ def _fail(error: Exception, code: ExitCode) -> int:
 
 def _version(wanted: bool) -> None:
     if wanted:
-        try:
-            say(f"dledger {version('dledger-mq')}")
-        except PackageNotFoundError:
-            say("dledger (not installed)")
+        say(f"dledger {VERSION}")
         raise typer.Exit
 
 

@@ -17,12 +17,13 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple
-
-import lark
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.filters.tags import SubscriptionParseError
 from dledger.message import decode_properties
+
+if TYPE_CHECKING:
+    import lark
 
 EXPRESSION_LENGTH_MAX: Final = 4096
 DEPTH_MAX: Final = 32
@@ -171,7 +172,7 @@ def _inverse(value: Value) -> bool | None:
     return None if value is None else value is not True
 
 
-class _Compiler(lark.Transformer[lark.Token, _Node]):
+class _Compiler:
     """Makes nodes while the parser reduces, so nothing here recurses over the text."""
 
     def start(self, items: list[_Node]) -> _Node:
@@ -383,8 +384,13 @@ def _unquoted(token: str) -> str:
 
 @functools.cache
 def _parser() -> lark.Lark:
+    import lark  # with the first condition: it takes 1.5 MB, and most brokers see none
+
+    class Transformer(_Compiler, lark.Transformer[lark.Token, _Node]):
+        pass
+
     # The basic lexer: keywords are reserved everywhere, as they are in the original.
-    return lark.Lark(_GRAMMAR, parser="lalr", lexer="basic", transformer=_Compiler())
+    return lark.Lark(_GRAMMAR, parser="lalr", lexer="basic", transformer=Transformer())
 
 
 @functools.lru_cache(maxsize=1024)
@@ -395,6 +401,8 @@ def compile_sql(expression: str) -> SqlFilter:
         SubscriptionParseError: Not a condition of the grammar, too long or too deep; the text
             says where.
     """
+    from lark.exceptions import UnexpectedInput, VisitError
+
     if len(expression) > EXPRESSION_LENGTH_MAX:
         raise SubscriptionParseError(
             f"SQL filter of {len(expression)} characters exceeds {EXPRESSION_LENGTH_MAX}"
@@ -407,8 +415,8 @@ def compile_sql(expression: str) -> SqlFilter:
         return SqlFilter(expression, _condition(node).evaluate)
     except _Refusal as error:
         raise SubscriptionParseError(f"SQL filter {expression!r}: {error}") from None
-    except lark.exceptions.VisitError as error:
+    except VisitError as error:
         raise SubscriptionParseError(f"SQL filter {expression!r}: {error.orig_exc}") from None
-    except lark.exceptions.UnexpectedInput as error:
+    except UnexpectedInput as error:
         place = f"line {error.line}, column {error.column}" if error.column > 0 else "its end"
         raise SubscriptionParseError(f"SQL filter {expression!r}: unexpected at {place}") from None

@@ -20,6 +20,7 @@ from dledger.remoting.bodies import encode_kv_table
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from dledger.tls.expiry import days_left
+from dledger.version import VERSION
 
 _WINDOWS_S = (10, 60, 600)
 
@@ -73,7 +74,7 @@ class InfoProcessor:
             "raftMembers": ";".join(
                 f"{member.id}={member.address}" for member in raft.configuration.members
             ),
-            "programVersion": context.program_version,
+            "programVersion": VERSION,
             "programLevel": raft.identity.level,
             "groupLevel": store.level,
             "raftLeader": raft.leader_id or "",

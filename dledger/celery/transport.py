@@ -17,6 +17,7 @@ from dledger.celery.mailboxes import Mailbox, open_mailbox
 from dledger.celery.names import Binding, Names, is_for_replies, is_lonely
 from dledger.celery.options import PORT, Cluster, Options, nameservers, read_options, read_tls
 from dledger.errors import ClientError, ConfigError, DLedgerError, ReplicationError, RequestError
+from dledger.version import VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -154,9 +155,7 @@ class Transport(virtual.Transport):
 
     def driver_version(self) -> str:
         """Returns the version of dledger."""
-        from importlib.metadata import version
-
-        return version("dledger-mq")
+        return VERSION
 
 
 def _cluster(client: Any) -> Cluster:
