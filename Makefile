@@ -39,7 +39,7 @@ help:
 	@echo "make bench  the table of figures, measured in one run"
 	@echo "make bench-all   that, the growth and the other brokers, written into their pages; an hour"
 	@echo "make bench-growth   how they change as the work grows, with pictures"
-	@echo "make bench-peers  the same loads against other replicated brokers; twenty minutes"
+	@echo "make bench-peers  the same loads against other replicated brokers; about an hour"
 	@echo "make wheel  build the wheel into dist/"
 
 # The stamp makes the second time quick: it is rebuilt only when the dependencies change.

@@ -54,14 +54,19 @@ def send_ms(*flushes: str) -> list[float]:
     return [median(each for turn in turns for each in turn.seconds) * 1000 for turns in found]
 
 
+def measure() -> tuple[float, float, float]:
+    """Returns a send with and without its sync, and an `fdatasync` beside two others, in ms."""
+    synced, unsynced = send_ms("sync", "async")
+    with Pool(3) as pool:
+        return synced, unsynced, median(pool.map(sync_ms, [COUNT] * 3))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5)
     ratios = []
     for _ in range(parser.parse_args().rounds):
-        synced, unsynced = send_ms("sync", "async")
-        with Pool(3) as pool:
-            alone = median(pool.map(sync_ms, [COUNT] * 3))
+        synced, unsynced, alone = measure()
         ratios.append((synced - unsynced) / alone)
         print(f"sync {synced:.2f} ms, async {unsynced:.2f} ms, fdatasync {alone:.2f} ms")
     print(f"durability adds {median(ratios):.2f} times an fdatasync")

@@ -10,11 +10,8 @@ and a client that sends and consumes all the time. Needs root, takes some three 
 from __future__ import annotations
 
 import argparse
-import io
 import signal
-import subprocess
 import sys
-import tarfile
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -23,6 +20,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.checkouts import unpack
 from benchmarks.moving.site import CLIENT, DNS, HOSTS, NAMESERVERS, REPLICAS, Clients, Site
 from dledger.errors import DLedgerError
 from jepsen_tests.hosts.cleanup import CleanUp
@@ -139,7 +137,7 @@ def measure(row: Row, folder: Path) -> dict[str, Any]:
     with CleanUp() as clean_up:
         site = Site(folder, clean_up, by_name=row.by_name)
         site.configure()
-        program = unpack(folder / "released") if row.released else ROOT
+        program = unpack(RELEASED, folder / "released") if row.released else ROOT
         for name in REPLICAS:
             site.start_replica(name, program)
         site.leader()
@@ -148,15 +146,6 @@ def measure(row: Row, folder: Path) -> dict[str, Any]:
         row.act(site, clients)
         clients.wait_more()
         return clients.finish()
-
-
-def unpack(folder: Path) -> Path:
-    """Returns a folder with the released program."""
-    command = ["git", "-C", str(ROOT), "archive", RELEASED]
-    archive = subprocess.run(command, capture_output=True, check=True).stdout
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(folder, filter="data")
-    return folder
 
 
 def table(results: dict[str, dict[str, Any]]) -> str:

@@ -2,8 +2,8 @@
 
     python benchmarks/turns.py OTHER [--rounds 10] [--messages 100000] [CASE ...]
 
-OTHER is a checkout whose `.venv` has it installed. It has two clusters, this one has one, of three
-replicas each; all run all the time. Each is measured by its own client, right after the others, so
+OTHER is a checkout, run by this Python. It has two clusters, this one has one, of three replicas
+each; all run all the time. Each is measured by its own client, right after the others, so
 that the machine's moods are those of all. Prints each round, and the ratios to OTHER's first
 cluster: messages a second, and processor time a message, of the client and of the servers; each as
 its median with the bounds that 95 of 100 repetitions would keep to. The ratios of `control`,
@@ -15,94 +15,22 @@ from __future__ import annotations
 import argparse
 import json
 import random
-import resource
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.machine import processor_s
-from cli.cluster import free_port_base
+from benchmarks.checkouts import Side
 
 HERE = Path(__file__).resolve().parents[1]
 CASES = ("send", "read")
 CLUSTERS_ROUNDS_MAX = 10  # then new ones take their place: a round leaves 1 GB on the disk
 
 Measured = dict[str, float]
-
-
-class Side:
-    """One checkout with its cluster."""
-
-    def __init__(self, name: str, checkout: Path, directory: Path) -> None:
-        self.name = name
-        self._program = str(checkout / ".venv" / "bin" / "dledger")
-        self._directory = directory
-        self._pids: list[int] = []
-
-    def run(self, *arguments: str) -> str:
-        """Runs the checkout's `dledger` where its cluster is."""
-        return subprocess.run(
-            [self._program, *arguments],
-            cwd=self._directory,
-            check=True,
-            stdout=subprocess.PIPE,
-            text=True,
-            timeout=600,
-        ).stdout
-
-    def start(self) -> None:
-        """Starts three replicas."""
-        self._directory.mkdir()
-        self.run("up", "--detach", "--replicas", "3", "--port-base", str(free_port_base(20)))
-        # Every version names its data directory to the processes that it starts.
-        told = str(self._directory).encode()
-        for path in Path("/proc").glob("[0-9]*/cmdline"):
-            with suppress(OSError):
-                if told in path.read_bytes():
-                    self._pids.append(int(path.parent.name))
-
-    def stop(self) -> None:
-        """Ends them."""
-        self.run("down")
-
-    def measure(self, case: str, messages: int) -> Measured:
-        """Returns messages a second, and the processor time of a message in microseconds."""
-        client, servers = _children_s(), self._servers_s()
-        found = _rate(json.loads(self.run("bench", case, "--messages", str(messages), "--json")))
-        return {
-            "rate": found,
-            "client_us": (_children_s() - client) / messages * 1e6,
-            "servers_us": (self._servers_s() - servers) / messages * 1e6,
-        }
-
-    def _servers_s(self) -> float:
-        """Returns the processor time of the cluster's processes."""
-        return processor_s(*self._pids)
-
-
-def _children_s() -> float:
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
-
-
-def _rate(answer: Any) -> float:
-    """Returns the first rate in what `bench --json` prints."""
-    if isinstance(answer, dict):
-        for name, value in answer.items():
-            if "per_s" in name and isinstance(value, int | float):
-                return float(value)
-        answer = list(answer.values())
-    for value in answer if isinstance(answer, list) else ():
-        if found := _rate(value):
-            return found
-    return 0.0
 
 
 def main() -> None:
@@ -133,9 +61,7 @@ def _clusters(other: Path) -> Iterator[list[Side]]:
     with tempfile.TemporaryDirectory(prefix="dledger-turns-") as name, ExitStack() as stack:
         sides = []
         for side, checkout in (("other", other), ("this", HERE), ("control", other)):
-            sides.append(Side(side, checkout, Path(name) / side))
-            sides[-1].start()
-            stack.callback(sides[-1].stop)
+            sides.append(stack.enter_context(Side(side, checkout, Path(name) / side)))
         yield sides
 
 
@@ -145,10 +71,20 @@ def _in_turns(
     for number in range(rounds + 1):  # the first one warms up
         first = number % len(sides)
         order = sides[first:] + sides[:first]
-        found = {side.name: side.measure(case, messages) for side in order}
+        found = {side.name: _measure(side, case, messages) for side in order}
         if number:
             print(json.dumps({"case": case, **found}), file=sys.stderr, flush=True)
             yield found
+
+
+def _measure(side: Side, case: str, messages: int) -> Measured:
+    """Returns messages a second, and the processor time of a message in microseconds."""
+    found = side.bench(case, messages)
+    return {
+        "rate": found["messages_per_s"],
+        "client_us": found["client_s"] / messages * 1e6,
+        "servers_us": found["servers_s"] / messages * 1e6,
+    }
 
 
 def _middle(ratios: list[float]) -> list[float]:

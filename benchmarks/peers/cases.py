@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from benchmarks import machine
-from benchmarks.peers import jvm
+from benchmarks.peers import goals, jvm
 from benchmarks.peers.peer import Done, Peer, until_confirmed
 from benchmarks.peers.remoting import JARS, RemotingPeer
 from benchmarks.peers.report import Results, Sample
@@ -26,7 +26,6 @@ from dledger.bench.load import Load
 from dledger.bench.sending import ticks
 
 T = TypeVar("T")
-ONE_BY_ONE = "publish, one after the other, 1 KiB"
 WINDOW = 1000
 SINGLE_MIN = 2000
 FLOW_PER_S = 1000
@@ -40,7 +39,7 @@ STARTS_MAX = 2
 class Sizes:
     """How much is measured in each round; times in seconds."""
 
-    rounds: int = 3
+    rounds: int = 5
     idle_s: float = 2.0
     warm_up_s: float = 1.5
     load_s: float = 2.5
@@ -51,6 +50,7 @@ class Sizes:
     single_messages: int = 60_000
     kills: int = 1
     limit_megabytes: int = 300
+    has_references: bool = True
 
 
 QUICK = Sizes(
@@ -65,6 +65,7 @@ QUICK = Sizes(
     single_messages=2000,
     kills=1,
     limit_megabytes=20,
+    has_references=False,
 )
 
 
@@ -93,14 +94,13 @@ class Round:
                 self._case("memory of a node, idle", self._idle)
                 self._case("warm-up", self._warm_up)
                 time.sleep(self._sizes.calm_s)
-                one_by_one = partial(self._latency, ONE_BY_ONE)
-                count = partial(self._with_processor_time, ONE_BY_ONE, one_by_one)
+                one_by_one = partial(self._latency, goals.ONE_BY_ONE)
+                count = partial(self._with_processor_time, goals.ONE_BY_ONE, one_by_one)
                 self._case("publish, one after the other", count)
                 self._case("end to end", self._flow)
                 self._case("publish, 128 B", lambda: self._publish(128))
                 self._case("publish, 1 KiB", lambda: self._publish(1024))
-                after = f"{ONE_BY_ONE}, right after a load"
-                self._case("publish, right after a load", partial(self._latency, after))
+                self._case("publish, right after a load", partial(self._latency, goals.AFTER_LOAD))
                 if isinstance(self._peer, RemotingPeer):
                     remoting = self._peer
                     self._case("one message a request", lambda: self._one_a_request(remoting))
@@ -253,14 +253,14 @@ class Round:
         run(peer.create("flow"))
         run(flow(), CASE_S + self._sizes.flow_s)
         # The first quarter warms up what reads.
-        self._add_latencies("end to end at 1,000/s, 1 KiB", found[len(found) // 4 :])
+        self._add_latencies(goals.END_TO_END, found[len(found) // 4 :])
 
     def _one_a_request(self, peer: RemotingPeer) -> None:
         # As many as a slow peer manages in about the time of the other loads.
         count = max(SINGLE_MIN, min(self._sizes.single_messages, self._published))
         case = peer.one_a_request("single", 1024, count)
         rate = asyncio.run(asyncio.wait_for(case, CASE_S))  # it is not made for uvloop
-        self._add("publish, one message a request, window 1,000, 1 KiB", "messages_per_s", rate)
+        self._add(*goals.UNBATCHED, rate)
 
     def _consume(self, each: int) -> None:
         # A queue forgets what was acknowledged: each way gets its own part of the backlog.
@@ -281,7 +281,7 @@ class Round:
             return
         asyncio.run(peer.create("java"))
         rate = peer.java_client(directory, "java", 1024, self._sizes.java_s)
-        self._add("publish, Apache's Java client, 64 threads, 1 KiB", "messages_per_s", rate)
+        self._add(*goals.JAVA, rate)
 
     def _kill(self, number: int) -> None:
         peer, topic, body = self._peer, f"kill-{number}", b"x" * 1024

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import importlib.metadata
 from pathlib import Path
 
 from benchmarks.peers.remoting import RemotingPeer
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from cli.cluster.status import ClusterStatus
+from dledger.version import VERSION
 
 REPLICAS = 3
 CAUGHT_UP_S = 30.0
@@ -25,7 +25,7 @@ class Dledger(RemotingPeer):
         return None
 
     def version(self) -> str:
-        return importlib.metadata.version("dledger-mq")
+        return VERSION
 
     def start(self, directory: Path) -> None:
         self._killed: str | None = None

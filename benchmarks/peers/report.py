@@ -85,6 +85,11 @@ def markdown(found: list[dict[str, Any]], problems: Iterable[str] = ()) -> str:
     return "\n".join(text).rstrip()
 
 
+def number(value: float) -> str:
+    """Returns a figure as tables show it."""
+    return f"{value:,.0f}" if value >= 100 else f"{value:g}"
+
+
 def _row(*cells: str) -> str:
     return "| " + " | ".join(cells) + " |"
 
@@ -92,7 +97,7 @@ def _row(*cells: str) -> str:
 def _cell(entry: Mapping[str, Any] | None) -> str:
     if entry is None:
         return "-"
-    value = f"{entry['value']:,.0f}" if entry["value"] >= 100 else f"{entry['value']:g}"
+    value = number(entry["value"])
     # Of a fail-over the range says more than the middle.
     if entry["figure"] == "s" and entry["samples"] > 1:
         return f"{value} ({entry['low']:g} to {entry['high']:g})"

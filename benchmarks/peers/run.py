@@ -1,9 +1,9 @@
 """dledger beside other replicated brokers, each measured alone, in turns, in one run.
 
-    make bench-peers                                 about twenty minutes; to build/peers.json
+    make bench-peers                                 about an hour; to build/peers.json
     build/peers/venv/bin/python benchmarks/peers/run.py --quick      which peers run here?
     ... run.py --peer rabbitmq --peer dledger        only these
-    ... run.py --from build/peers.json --write       the table of an earlier run into README.md
+    ... run.py --from build/peers.json --write       the tables of an earlier run into the docs
 
 Exit codes: 0: every peer that can run here was measured; 1: a case failed; 2: wrong usage.
 """
@@ -23,13 +23,14 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks import limit, machine
-from benchmarks.peers import report
+from benchmarks.peers import goals, references, report
 from benchmarks.peers.cases import QUICK, WINDOW, Round, Sizes, say
 from benchmarks.peers.peer import Peer
 from benchmarks.peers.report import Results, Sample
-from interop.table import replace_between
+from interop.table import rewrite
 
 PAGE = Path(__file__).with_name("README.md")
+GOALS_PAGE = machine.ROOT / "docs" / "performance.md"
 OUT = machine.ROOT / "build" / "peers.json"
 # Name -> where its class is. A module imports its client, which may not be installed.
 PEERS = {
@@ -42,8 +43,8 @@ PEERS = {
     "redis": "benchmarks.peers.redis_streams:RedisStreams",
     "apache": "benchmarks.peers.apache_rocketmq:ApacheRocketMQ",
 }
-LIMIT = "limit"
 LIMIT_FACTS = {"title": "limit program", "consensus": "none", "synced": "a majority's"}
+RELEASE_FACTS = {"title": f"dledger at {goals.RELEASE_COMMIT}"}
 
 
 def load(name: str) -> Peer | str:
@@ -83,7 +84,7 @@ def measure(
             "synced": found.synced,
             "client": found.client,
         }
-    results.facts[LIMIT] = LIMIT_FACTS
+    results.facts |= {goals.LIMIT: LIMIT_FACTS, goals.RELEASE: RELEASE_FACTS}
     began = time.monotonic()
     for number in range(sizes.rounds):
         used = time.monotonic() - began
@@ -98,10 +99,21 @@ def measure(
         for name in order:
             Round(name, peers[name], sizes, results).run()
         ceiling = limit.measure(sizes.limit_megabytes, 64 * 1024, WINDOW * 1024)
-        name = "publish, window 1,000, 1 KiB"
-        results.samples.append(Sample(LIMIT, name, "messages_per_s", ceiling["messages_1k_per_s"]))
+        results.samples.append(Sample(goals.LIMIT, *goals.LARGE, ceiling["messages_1k_per_s"]))
+        if sizes.has_references and goals.US in peers:
+            _add_references(results, is_release_first=number % 2 == 1)
         keep(results)
     return results
+
+
+def _add_references(results: Results, *, is_release_first: bool) -> None:
+    try:
+        for sample in references.measure(is_release_first=is_release_first):
+            results.samples.append(sample)
+            say(json.dumps(sample._asdict()))
+    except Exception as error:  # a checkout without its history, say: the peers' rows stay
+        results.problems.append(f"references: failed: {type(error).__name__}: {error}")
+        say(results.problems[-1])
 
 
 def run_all(options: argparse.Namespace) -> dict[str, Any]:
@@ -135,11 +147,11 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=Sizes.rounds)
     parser.add_argument("--kills", type=int, default=Sizes.kills, help="in each round")
     parser.add_argument(
-        "--minutes", type=float, default=20.0, help="begin no round that ends later"
+        "--minutes", type=float, default=90.0, help="begin no round that ends later"
     )
     parser.add_argument("--json", type=Path, help=f"{OUT}; with --quick none, by default")
     parser.add_argument("--from", dest="earlier", type=Path, help="show this run's, measure none")
-    parser.add_argument("--write", action="store_true", help="the table into README.md")
+    parser.add_argument("--write", action="store_true", help="the tables into the docs")
     options = parser.parse_args()
     if not options.quick:
         options.json = options.json or OUT
@@ -150,10 +162,11 @@ def main() -> int:
         content = run_all(options)
     table = report.markdown(content["lines"], content["problems"])
     about = f"Medians (rounds: {content['rounds']}) on {machine.describe(content['machine'])}."
-    print(f"{table}\n\n{about}")
+    ratios = goals.markdown(content["lines"])
+    print(f"{table}\n\n{ratios}\n\n{about}")
     if options.write:
-        page = replace_between(PAGE.read_text(), report.MARKER, f"{about}\n\n{table}")
-        PAGE.write_text(page)
+        rewrite(PAGE, {report.MARKER: f"{about}\n\n{table}"})
+        rewrite(GOALS_PAGE, {goals.MARKER: f"{ratios}\n\n{about}"})
     return int(any(": failed: " in problem for problem in content["problems"]))
 
 

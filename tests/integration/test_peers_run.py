@@ -183,6 +183,8 @@ def test_an_earlier_run_is_shown_and_written(
 ) -> None:
     page = tmp_path / "page.md"
     page.write_text("text\n<!-- peers: begin -->\nold\n<!-- peers: end -->\n")
+    goals_page = tmp_path / "goals.md"
+    goals_page.write_text("<!-- goals: begin -->\nold\n<!-- goals: end -->\n")
     content = {
         "machine": harness.machine.facts(),
         "rounds": 3,
@@ -194,12 +196,14 @@ def test_an_earlier_run_is_shown_and_written(
     earlier = tmp_path / "run.json"
     earlier.write_text(json.dumps(content))
     monkeypatch.setattr(harness, "PAGE", page)
+    monkeypatch.setattr(harness, "GOALS_PAGE", goals_page)
     monkeypatch.setattr(sys, "argv", ["run.py", "--from", str(earlier), "--write"])
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     assert harness.main() == 0
     assert "| publish, /s | 5 |" in capsys.readouterr().out
     assert page.read_text().startswith("text\n<!-- peers: begin -->\nMedians (rounds: 3) on ")
     assert "| publish, /s | 5 |\n<!-- peers: end -->\n" in page.read_text()
+    assert "| memory of a node, idle, MB | not measured |" in goals_page.read_text()
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,74 @@
+"""Other versions of dledger: unpacked from the history, and run by their own command line."""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Self
+
+from benchmarks.machine import ROOT, processor_s
+from cli.cluster import free_port_base
+
+
+def unpack(commit: str, folder: Path) -> Path:
+    """Puts the files of a commit into a folder, and returns it."""
+    command = ["git", "-C", str(ROOT), "archive", commit]
+    archive = subprocess.run(command, capture_output=True, check=True).stdout
+    folder.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive, check=True)
+    return folder
+
+
+class Side:
+    """One checkout with its cluster of three replicas, which runs within `with`."""
+
+    def __init__(self, name: str, checkout: Path, directory: Path) -> None:
+        self.name = name
+        self._environment = os.environ | {"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}
+        self._environment.pop("DLEDGER_NAMESERVER", None)  # only its own cluster
+        self._directory = directory
+        self._pids: list[int] = []
+
+    def __enter__(self) -> Self:
+        self._directory.mkdir()
+        self._run("up", "--detach", "--replicas", "3", "--port-base", str(free_port_base(20)))
+        # Every version names its data directory to the processes that it starts.
+        told = f"{self._directory}/".encode()
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            with suppress(OSError):
+                if told in path.read_bytes():
+                    self._pids.append(int(path.parent.name))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._run("down")
+
+    def bench(self, case: str, messages: int, *options: str) -> dict[str, Any]:
+        """Returns what `dledger bench` says, and the processor time `client_s` and `servers_s`."""
+        client_s, servers_s = _children_s(), processor_s(*self._pids)
+        said = self._run("bench", case, "--messages", str(messages), "--json", *options)
+        return json.loads(said)[0] | {
+            "client_s": _children_s() - client_s,
+            "servers_s": processor_s(*self._pids) - servers_s,
+        }
+
+    def _run(self, *arguments: str) -> str:
+        return subprocess.run(
+            [sys.executable, "-m", "cli", *arguments],
+            cwd=self._directory,
+            env=self._environment,
+            check=True,
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=600,
+        ).stdout
+
+
+def _children_s() -> float:
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return used.ru_utime + used.ru_stime
