@@ -2,7 +2,7 @@
 
 A run under `disturbed` is slow at random moments and has another layout of memory; its digest must
 be the one of an undisturbed run. `tripwires` notes every place in the product that asks the machine
-for time, chance or a thread, where a simulated run must ask what was handed in.
+for time, chance, free space or a thread, where a simulated run must ask what was handed in.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ WIRES: tuple[tuple[Any, tuple[str, ...]], ...] = (
             "sleep",
         ),
     ),
-    (os, ("urandom", "getpid")),
+    (os, ("urandom", "getpid", "statvfs")),
     (
         random_module,
         ("random", "randrange", "randint", "uniform", "choice", "getrandbits", "shuffle", "sample"),

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from store.state import lmdb_env
 from store.state.lmdb_env import DATA_FILE, LmdbEnvironment
@@ -60,24 +61,32 @@ _gate = _Gate()
 
 @contextmanager
 def watched(root: Path, called: Called) -> Iterator[None]:
-    """Has every change below a directory announced, for the time of the block."""
+    """Has every change below a directory announced, for the time of the block.
+
+    How full the real disk is stays hidden meanwhile: replicas tell each other, and it is no seed's.
+    """
     if not _gate.is_hooked:
         _gate.is_hooked = True
         sys.addaudithook(_gate.hook)  # for good: there is no way to remove one
     before, state = (_gate.root, _gate.called), vars(lmdb_env)
-    allocate = state["allocate"]
+    allocate, disk_usage = state["allocate"], shutil.disk_usage
     _gate.root, _gate.called = f"{root}{os.sep}", called
-    state["allocate"] = _extend
+    state["allocate"], vars(shutil)["disk_usage"] = _extend, _unknown_usage
     try:
         yield
     finally:
-        state["allocate"] = allocate
+        state["allocate"], vars(shutil)["disk_usage"] = allocate, disk_usage
         _gate.root, _gate.called = before
 
 
 def _extend(file: int, size_bytes: int) -> None:
     """Extends a file but takes no space, which is faster: a simulated disk says what is full."""
     os.ftruncate(file, max(size_bytes, os.fstat(file).st_size))
+
+
+def _unknown_usage(path: Path) -> NoReturn:
+    """Fails, so that a broker reckons with what the simulated disk of its log says."""
+    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS), str(path))
 
 
 @contextmanager
