@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from broker.insight import runtime_info
 from dledger.clock import SystemClock
 from jepsen_tests.sim.disturbances import disturbed, tripwires
 from jepsen_tests.sim.explorer import Job, run_seed
@@ -24,6 +25,7 @@ from jepsen_tests.sim.scenario import Layer, Settings, run_plan
 # Together, those of the broker layer have everything that clients do, and retention.
 SEEDS: list[tuple[Layer, tuple[int, ...]]] = [("raft", (3, 8, 24)), ("broker", (50, 430))]
 SECONDS = 6.0
+ASKING_SEED = 68  # a leader with a full disk asks who has room
 # The broker asks for its process number; `SimulatedBroker` exchanges it before anybody sees it.
 EXCHANGED = "os.getpid by broker/server.py"
 
@@ -73,6 +75,19 @@ def test_a_seed_decides_everything(layer: Layer, seeds: tuple[int, ...]) -> None
     assert [text for text in tripped if not text.startswith(EXCHANGED)] == []
     # The other way round, because what one run leaves in its process must not matter to the next.
     assert elsewhere(layer, seeds[::-1], "4711", "disturbed")[0] == here
+
+
+def test_how_full_the_real_disk_is_decides_nothing(monkeypatch) -> None:
+    """Replicas ask each other how they are, and the answer names their free space."""
+    asked, digests = [], set()
+    status = runtime_info.status_for_tools
+    monkeypatch.setattr(runtime_info, "status_for_tools", lambda of: asked.append(1) or status(of))
+    for free in (10, 900):
+        facts = os.statvfs_result((4096, 4096, 1000, free, free, 0, 0, 0, 0, 255))
+        monkeypatch.setattr(os, "statvfs", lambda _path, facts=facts: facts)
+        digests.add(run_seed(Job(layer="broker"), ASKING_SEED).digest)
+    assert asked
+    assert len(digests) == 1
 
 
 class Unseeded(RaftServer):
