@@ -37,7 +37,7 @@ help:
 	@echo "make screenshots   the pictures of the web console"
 	@echo "make definitions   the classes of the gRPC protocol, from dledger/grpc/definitions.proto"
 	@echo "make bench  the table of figures, measured in one run"
-	@echo "make bench-all   that, the growth and the other brokers, written into their pages; an hour"
+	@echo "make bench-all   that, the growth and the other brokers, written into their pages; 90 minutes"
 	@echo "make bench-growth   how they change as the work grows, with pictures"
 	@echo "make bench-peers  the same loads against other replicated brokers; about an hour"
 	@echo "make wheel  build the wheel into dist/"
@@ -171,7 +171,7 @@ bench-growth: $(STAMP)
 	$(BIN)/python benchmarks/growth.py
 
 # The same loads against RabbitMQ, Kafka, NATS, Redis and Apache RocketMQ, as far as they can be had;
-# QUICK=1 only says which. About twenty minutes; WRITE=--write puts the table into their README.md.
+# QUICK=1 only says which. About an hour; WRITE=--write puts the tables into the docs.
 bench-peers: $(STAMP)
 	@PYTHON=$(BIN)/python benchmarks/peers/setup.sh
 	build/peers/venv/bin/python benchmarks/peers/run.py $(if $(QUICK),--quick) $(WRITE)
