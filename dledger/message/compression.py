@@ -1,12 +1,15 @@
 """Compression of message bodies.
 
 The three codecs are those of RocketMQ; which one is in the message's `sysFlag`. A receiver never
-lets a small body grow beyond a limit. LZ4 and zstd are loaded with the first body that needs them.
+lets a small body grow beyond a limit.
 """
 
 from __future__ import annotations
 
 import zlib
+
+import lz4.frame
+import zstandard
 
 from dledger.codes import MessageFlag
 from dledger.errors import RemoteProtocolError
@@ -56,7 +59,7 @@ def decompress_body(
             result = _from_zstd(body, bytes_max)
         else:
             result = _from_zlib(body, bytes_max)
-    except (zlib.error, RuntimeError, EOFError) as exc:
+    except (zlib.error, RuntimeError, zstandard.ZstdError, EOFError) as exc:
         raise RemoteProtocolError(f"compressed message body is damaged: {exc}") from exc
     if len(result) > bytes_max:
         raise RemoteProtocolError(f"compressed message body inflates to over {bytes_max} bytes")
@@ -72,8 +75,6 @@ def _from_zlib(body: bytes | memoryview, bytes_max: int) -> bytes:
 
 
 def _from_lz4(body: bytes | memoryview, bytes_max: int) -> bytes:
-    import lz4.frame
-
     inflater = lz4.frame.LZ4FrameDecompressor()  # type: ignore[no-untyped-call]
     result = bytes(inflater.decompress(body, bytes_max + 1))  # type: ignore[no-untyped-call]
     if len(result) <= bytes_max and not inflater.eof:
@@ -82,27 +83,22 @@ def _from_lz4(body: bytes | memoryview, bytes_max: int) -> bytes:
 
 
 def _from_zstd(body: bytes | memoryview, bytes_max: int) -> bytes:
-    import zstandard
-
-    try:
-        size = zstandard.frame_content_size(body)
-        if size > bytes_max:
-            raise RemoteProtocolError(f"compressed message body inflates to over {bytes_max} bytes")
-        inflater = zstandard.ZstdDecompressor()
-        if size >= 0:
-            return inflater.decompress(body)
-        # The frame does not say its size. The reader stops at a limit but takes a torn frame for
-        # a whole one; the object tells the two apart but knows no limit. So the first only counts.
-        size = 0
-        with inflater.stream_reader(bytes(body)) as reader:
-            while size <= bytes_max and (piece := reader.read(1 << 18)):
-                size += len(piece)
-        if size > bytes_max:
-            raise RemoteProtocolError(f"compressed message body inflates to over {bytes_max} bytes")
-        whole = inflater.decompressobj()
-        result = whole.decompress(body)
-        if not whole.eof:
-            raise EOFError("it ends too early")
-        return result
-    except zstandard.ZstdError as exc:
-        raise RuntimeError(exc) from exc  # as LZ4 reports damage
+    size = zstandard.frame_content_size(body)
+    if size > bytes_max:
+        raise RemoteProtocolError(f"compressed message body inflates to over {bytes_max} bytes")
+    inflater = zstandard.ZstdDecompressor()
+    if size >= 0:
+        return inflater.decompress(body)
+    # The frame does not say its size. The reader stops at a limit but takes a torn frame for a
+    # whole one; the object tells the two apart but knows no limit. So the first only counts.
+    size = 0
+    with inflater.stream_reader(bytes(body)) as reader:
+        while size <= bytes_max and (piece := reader.read(1 << 18)):
+            size += len(piece)
+    if size > bytes_max:
+        raise RemoteProtocolError(f"compressed message body inflates to over {bytes_max} bytes")
+    whole = inflater.decompressobj()
+    result = whole.decompress(body)
+    if not whole.eof:
+        raise EOFError("it ends too early")
+    return result

@@ -10,9 +10,7 @@ LARGE = (
     "google.protobuf",
     "importlib.metadata",
     "lark",
-    "lz4",
     "prometheus_client",
-    "zstandard",
 )
 PROGRAM = f"""
 import asyncio, sys
