@@ -107,6 +107,7 @@ class MetricsServer:
         self._watchers = watchers
         self._why_not_ready = why_not_ready
         self._server: asyncio.Server | None = None
+        self._entrance: Entrance | None = None
         self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 
     @property
@@ -130,6 +131,7 @@ class MetricsServer:
             reader = asyncio.StreamReader(limit=HEAD_BYTES_MAX)
             return asyncio.StreamReaderProtocol(reader, self._on_connected)
 
+        self._entrance = entrance
         made: MakeProtocol = make
         if entrance is not None:
             made = entrance.protect(
@@ -147,6 +149,8 @@ class MetricsServer:
         if self._server is not None:
             await close_listener(self._server)
             self._server = None
+        if self._entrance is not None:
+            await self._entrance.send_away("metrics")
         if self._open:
             for writer in self._open.values():
                 writer.transport.abort()

@@ -134,6 +134,8 @@ class GrpcServer:
         self._is_stopping = True
         if self._listener is not None:
             await close_listener(self._listener)
+        if self._entrance is not None:
+            await self._entrance.send_away("grpc")
         for connection in self.connections:
             connection.leave("the server stops")
         await self._wait_until(lambda: not self._owes_answers, drain_s)

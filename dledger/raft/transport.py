@@ -98,6 +98,7 @@ class TcpTransport:
         self._config = config
         self._random = random
         self._receiver: TransportReceiver | None = None
+        self._entrance = Entrance(config.tls)
         self._server: asyncio.Server | None = None
         self._peers: dict[str, PeerPlace] = {}
         self._dialers: dict[str, asyncio.Task[None]] = {}
@@ -141,7 +142,7 @@ class TcpTransport:
         self._dialer = Dialer(
             tls.for_dialing(mode), plain_after=NO_TLS_YET if mode == "permissive" else ()
         )
-        make = Entrance(tls).protect_raft(lambda: _Incoming(self))
+        make = self._entrance.protect_raft(lambda: _Incoming(self))
         self._server = await asyncio.get_running_loop().create_server(
             make, plain_host(config.listen_host), config.listen_port
         )
@@ -187,6 +188,7 @@ class TcpTransport:
         self._stopped = True
         if self._server is not None:
             await close_listener(self._server)
+            await self._entrance.send_away("raft")
         dialers = list(self._dialers.values())
         for dialer in dialers:
             dialer.cancel()

@@ -14,6 +14,7 @@ from dledger.tls.entrance import Stranger
 from dledger.tls.layer import MakeProtocol
 from dledger.tls.strangers import Strangers, source_of
 
+PORT = "remoting"  # as the entrance calls it
 SMALL_BYTES = 64 * 1024
 LARGE_MAX = 8  # of one address at a time
 _TOTAL_BYTES = 4  # how a frame begins: with the length of what follows
@@ -60,6 +61,7 @@ class FirstFrame(asyncio.Protocol):
     """Gathers the first frame, then leaves the connection to the protocol that it is for."""
 
     def __init__(self, frames: FirstFrames, make: MakeProtocol) -> None:
+        self.port = PORT
         self._frames = frames
         self._make = make
         self._transport: Any = None

@@ -22,7 +22,7 @@ from dledger.errors import (
 from dledger.keep_alive import ACCEPTED_SILENT_S, keep_alive
 from dledger.listening import close_listener
 from dledger.remoting.commands import Command, Ext
-from dledger.remoting.first_frame import FirstFrame, FirstFrames
+from dledger.remoting.first_frame import PORT, FirstFrame, FirstFrames
 from dledger.remoting.frames import Frame
 from dledger.remoting.link import Link, LinkLimits
 from dledger.remoting.misread import is_misread
@@ -364,6 +364,8 @@ class RemotingServer:
         for connection in self.connections:
             connection._stop_reading()
         await asyncio.gather(*closing)
+        if self._entrance is not None:
+            await self._entrance.send_away(PORT)
         if self.inflight:
             self._idle = loop.create_future()
             await asyncio.wait({self._idle}, timeout=drain_s)
@@ -398,7 +400,7 @@ class RemotingServer:
         frames = FirstFrames(self._entrance.strangers, self.config.frame_bytes_max)
         return self._entrance.protect(
             lambda: FirstFrame(frames, self._new_connection),
-            "remoting",
+            PORT,
             # Only gRPC clients ask for it; without it they end in the handshake, and nobody could
             # tell them apart from others whose TLS fails.
             protocols=("h2",),

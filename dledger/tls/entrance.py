@@ -38,8 +38,10 @@ _SAID_MAX = 1000
 class Stranger(Protocol):
     """A connection that has not shown yet that it is anybody's."""
 
+    port: str  # what the port is for that it came to
+
     def abort(self) -> None:
-        """Ends it, as it has to make room."""
+        """Ends it, as it has to make room or the server stops."""
         ...
 
 
@@ -128,6 +130,12 @@ class Entrance:
         door = _Door(self, "raft", make, None, certificates, Balancers(), mode)
         return lambda: _Newcomer(door)
 
+    async def send_away(self, port: str) -> None:
+        """Closes the connections of a port's strangers, once it listens no more."""
+        for stranger in [one for one in self.strangers if one.port == port]:
+            stranger.abort()
+        await asyncio.sleep(0)  # transports close their sockets at the loop's next turn
+
     def note(self, port: str, peer: tuple[str, int], error: HandshakeError | None) -> None:
         """Counts a handshake, and logs a refusal: once a minute for each host and cause."""
         self.handshakes[port, "done" if error is None else error.cause.value] += 1
@@ -214,6 +222,7 @@ class _Newcomer(asyncio.Protocol):
     """A connection of which nothing is known but its address."""
 
     def __init__(self, door: _Door) -> None:
+        self.port = door.port
         self._door = door
         self._strangers = door.entrance.strangers
         self._peer = ("", 0)
@@ -323,15 +332,18 @@ class _Newcomer(asyncio.Protocol):
     def _secure(self, context: ssl.SSLContext, data: bytes) -> None:
         door = self._door
         timeout_s = self._strangers.limits.handshake_s
-        layer = TlsLayer(context, door.make, self._on_handshake, timeout_s=timeout_s)
-        # Among the strangers until the handshake is over; its own deadline holds from here on.
+        layer = TlsLayer(
+            context, door.make, self._on_handshake, timeout_s=timeout_s, on_gone=self._leave
+        )
+        # Among the strangers until it is let in or gone; the layer's deadline holds from here on.
         self._stop_waiting()
         self._transport.set_protocol(layer)
         layer.connection_made(self._transport)
         layer.data_received(data)
 
     def _on_handshake(self, error: HandshakeError | None) -> None:
-        self._leave()
+        if error is None:
+            self._leave()
         self._report(error)
 
     def _report(self, error: HandshakeError | None) -> None:

@@ -41,6 +41,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         *,
         host: str | None = None,
         timeout_s: float = HANDSHAKE_S,
+        on_gone: Callable[[], None] | None = None,
     ) -> None:
         """Prepares one end.
 
@@ -50,6 +51,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             on_handshake: Called just before that protocol hears of the connection.
             host: A client: who is dialled, for the check of the certificate.
             timeout_s: For the handshake.
+            on_gone: Called when a connection whose handshake failed is closed, which may be later.
         """
         super().__init__()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -58,6 +60,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         )
         self._make = make
         self._on_handshake: OnHandshake | None = on_handshake
+        self._on_gone = on_gone
         self._host = host
         self._timeout_s = timeout_s
         self._raw: Any = None
@@ -104,6 +107,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._timer.cancel()
         if self._app is None:
             self._report(explain(self._error or exc, self._host))
+            if self._on_gone is not None:
+                self._on_gone()
         else:
             self._app.connection_lost(self._error or exc)
 

@@ -7,6 +7,7 @@ has 2^64 addresses for itself, and counts as one.
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -67,6 +68,9 @@ class Strangers(Generic[T]):
 
     def __len__(self) -> int:
         return self._count
+
+    def __iter__(self) -> Iterator[T]:
+        return (who for of_source in self._sources.values() for who in of_source)
 
     def came(self, who: T, host: str) -> T | None:
         """Notes a newcomer; returns who has to go for it, and counts no more from now on."""

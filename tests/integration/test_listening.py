@@ -1,20 +1,26 @@
-"""A listener that closes while a peer connects leaves no socket behind, at whatever turn."""
+"""A server that stops while a peer connects leaves no socket behind, however far that has come."""
 
 import asyncio
 import gc
 import random
 import socket
+import ssl
 import warnings
 
 import pytest
 
 from broker.insight.metrics_server import MetricsServer
+from dledger.grpc.server import GrpcServer
 from dledger.listening import close_listener
 from dledger.raft.protocols import Identity
 from dledger.raft.transport import TcpTransport, TransportConfig
 from dledger.remoting.server import RemotingServer
+from dledger.tls.config import TlsSection
+from dledger.tls.entrance import Entrance
+from tests.support.certificates import Certificates
 from tests.support.ports import HOST, free_port
 from tests.support.remoting_peers import ScriptedHandler, run
+from tests.support.waiting import until
 
 TURNS = range(8)  # accepting takes three of the loop's turns
 
@@ -49,15 +55,17 @@ class Bare:
 
 
 class Raft:
-    async def start(self, port):
+    async def start(self, port, tls=None):
         config = TransportConfig(
             cluster_name="c",
             group_name="g",
             replica_id="a",
             listen_host=HOST,
             listen_port=port,
+            tls=tls or TlsSection(),
         )
         self.transport = TcpTransport(config, random.Random(1))
+        self.entrance = self.transport._entrance
         self.identity = Identity("a", 0, "directory-a")
         await self.transport.start(self, {})
 
@@ -66,8 +74,19 @@ class Raft:
 
 
 class Remoting:
-    async def start(self, port):
-        self.server = RemotingServer(ScriptedHandler())
+    async def start(self, port, tls=None):
+        self.entrance = tls and Entrance(tls)
+        self.server = RemotingServer(ScriptedHandler(), entrance=self.entrance)
+        await self.server.start(HOST, port)
+
+    async def stop(self):
+        await self.server.stop(drain_s=0.05)
+
+
+class Grpc:
+    async def start(self, port, tls=None):
+        self.entrance = tls and Entrance(tls)
+        self.server = GrpcServer("s", asyncio.Event().wait, entrance=self.entrance)
         await self.server.start(HOST, port)
 
     async def stop(self):
@@ -75,9 +94,10 @@ class Remoting:
 
 
 class Metrics:
-    async def start(self, port):
+    async def start(self, port, tls=None):
+        self.entrance = tls and Entrance(tls)
         self.server = MetricsServer(lambda: [b""])
-        await self.server.start(HOST, port)
+        await self.server.start(HOST, port, self.entrance)
 
     async def stop(self):
         await self.server.stop()
@@ -112,10 +132,64 @@ def unclosed_after(party, turns, *, fast_loop):
 
 
 @pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
-@pytest.mark.parametrize("party", [Bare, Raft, Remoting, Metrics])
+@pytest.mark.parametrize("party", [Bare, Raft, Remoting, Grpc, Metrics])
 @pytest.mark.parametrize("turns", TURNS)
 def test_nothing_accepted_is_left_behind(party, turns, fast_loop):
     assert unclosed_after(party(), turns, fast_loop=fast_loop) == []
+
+
+def client_hello():
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(incoming, outgoing, server_hostname="h")
+    with pytest.raises(ssl.SSLWantReadError):
+        tls.do_handshake()
+    return outgoing.read()
+
+
+STRANGERS = {
+    "silent": lambda: b"",
+    "shaking hands": client_hello,
+    "refused": lambda: b"\x16\x03\x01\x00\x04oops",  # gets a moment to read why
+    "in its first frame": lambda: b"\x00\x00\x01\x00",
+}
+
+
+@pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize(
+    ("party", "stranger"),
+    [
+        (party, stranger)
+        for party in (Raft, Remoting, Grpc, Metrics)
+        for stranger in STRANGERS
+        if party is Remoting or stranger != "in its first frame"
+    ],
+)
+def test_a_server_that_stops_closes_the_connections_of_strangers(
+    tmp_path, monkeypatch, party, stranger, fast_loop
+):
+    monkeypatch.setattr("dledger.tls.layer._LINGER_S", 1000.0)
+    tls = Certificates(tmp_path).section(mode="permissive")
+    server, said = party(), STRANGERS[stranger]()
+
+    async def main():
+        loop, port = asyncio.get_running_loop(), free_port()
+        await server.start(port, tls)
+        strangers = server.entrance.strangers
+        with socket.create_connection((HOST, port)) as peer:
+            peer.setblocking(False)
+            await until(lambda: len(strangers) == 1)
+            [silent] = strangers
+            ours = silent._transport.get_extra_info("socket")
+            peer.send(said)
+            if said.startswith(b"\x16"):
+                await loop.sock_recv(peer, 1)
+            elif said:
+                await until(lambda: silent not in strangers)
+            assert ours.fileno() != -1
+            await server.stop()
+            assert (ours.fileno(), len(strangers)) == (-1, 0)
+
+    run(main, fast_loop=fast_loop)
 
 
 def test_what_was_accepted_has_its_protocol_when_the_listener_is_closed():
