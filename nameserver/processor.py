@@ -170,6 +170,8 @@ class NameserverProcessor:
                 ha_address=header.ha_server_address,
                 term=header.term,
                 shared_address=header.shared_address,
+                life=header.life,
+                number=header.number,
                 connection_id=connection.id,
                 expiry_ms=header.heartbeat_timeout_ms,
                 topics=body.topics,
@@ -201,7 +203,9 @@ class NameserverProcessor:
 
     def _unregister(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.UnregisterBrokerHeader)
-        if self._routes.unregister(header.broker_name, header.broker_id, header.broker_address):
+        if self._routes.unregister(
+            header.broker_name, header.broker_id, header.broker_address, header.life
+        ):
             self._forget_users()
             logger.info(
                 "broker unregistered broker_name=%s broker_id=%d address=%s",
@@ -239,7 +243,10 @@ class NameserverProcessor:
     def _put_users(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.PutUsersHeader)
         group = self._routes.group(header.broker_name)
-        if group is None or header.broker_address not in group.addresses.values():
+        # Users that come late, on a connection that was given up, would undo later changes.
+        if group is None or not self._routes.is_heard_on(
+            header.broker_name, header.broker_address, connection.id
+        ):
             raise InvalidParameterError(f"{header.broker_address} has to register first")
         if self._guard is not None:
             leads = group.addresses.get(LEADER_ID) == header.broker_address

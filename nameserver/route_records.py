@@ -19,6 +19,10 @@ class ChangesDoNotFitError(RequestError):
     """A registration holds changes since a version that is not the one known here."""
 
 
+class OvertakenError(RequestError):
+    """A registration arrived behind a later one of the same replica."""
+
+
 class StaleRegistrationError(RequestError):
     """A registration for broker id 0 lost against one of a higher (or the same) term."""
 
@@ -70,6 +74,8 @@ class Registration:
         term: Raft term in which it took this role; 0 if the broker announces none.
         shared_address: An address that the leader took over from the one before it and that the
             next one will take over; "" if there is none.
+        life: Differs with every start of the replica; 0 if the broker announces none.
+        number: Counts its registrations in that life.
         connection_id: Connection on which it arrived; its loss removes the address.
         expiry_ms: Expiry that the broker asks for, or `None`.
         topics: Of the leader: all, or those that changed since `since`.
@@ -85,6 +91,8 @@ class Registration:
     ha_address: str = ""
     term: int = 0
     shared_address: str = ""
+    life: int = 0
+    number: int = 0
     connection_id: int
     expiry_ms: int | None = None
     topics: Mapping[str, TopicConfig] = field(default_factory=dict)
@@ -139,6 +147,8 @@ class MemberRow:
     address: str
     ha_address: str
     term: int
+    life: int
+    number: int
     connection_id: int
     seen_ms: int
     expiry_ms: int

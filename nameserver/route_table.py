@@ -16,6 +16,9 @@ Four rules differ from Apache RocketMQ's nameserver, all because our brokers ele
   survives re-registration, fail-over, and that all of the group's replicas are away for a time;
   giving it back restores the announced permissions.
 
+A replica that gets no answer connects again. What it sent on the old connection may still arrive,
+behind what it has said since, and changes nothing then.
+
 Brokers that announce no term (Apache RocketMQ's own) follow RocketMQ's rules: the last
 registration wins unless its state version is lower.
 """
@@ -35,6 +38,7 @@ from nameserver.route_records import (
     GroupRow,
     Member,
     MemberRow,
+    OvertakenError,
     RegisterOutcome,
     Registration,
     RouteLimits,
@@ -70,10 +74,12 @@ class RouteTable:
             StaleRegistrationError: Another replica holds broker id 0 with a higher term (or the
                 same one), or this address has since announced itself in a higher term. Nothing
                 changed.
+            OvertakenError: The replica has registered again since. Nothing changed.
             ChangesDoNotFitError: All topics are needed. Nothing changed.
             FlowControlError: A limit of the table is reached. Nothing changed.
         """
         group = self._groups.get(registration.broker_name)
+        self._check_order(group, registration)
         self._check_limits(group, registration)
         is_afresh = group is not None and self._is_afresh(group, registration, now_ms)
         self._check_changes(None if is_afresh else group, registration)
@@ -110,12 +116,14 @@ class RouteTable:
             leader_ha_address=leader.ha_address if leader else "",
         )
 
-    def unregister(self, broker_name: str, broker_id: int, address: str) -> bool:
+    def unregister(self, broker_name: str, broker_id: int, address: str, life: int = 0) -> bool:
         """Removes a replica that says goodbye; returns whether it was registered like that."""
         group = self._groups.get(broker_name)
         member = group.members.get(broker_id) if group else None
         if group is None or member is None or member.address != address:
             return False
+        if life and life != member.life:
+            return False  # it has started again since
         self._remove(group, member)
         return True
 
@@ -130,6 +138,12 @@ class RouteTable:
         if member.term >= group.leader_term:
             group.heard_ms = now_ms
         return True
+
+    def is_heard_on(self, broker_name: str, address: str, connection_id: int) -> bool:
+        """Returns whether a replica is registered, and was last heard on this connection."""
+        group = self._groups.get(broker_name)
+        member = group.by_address(address) if group else None
+        return member is not None and member.connection_id == connection_id
 
     def connection_lost(self, connection_id: int) -> list[Member]:
         """Removes the replicas whose latest registration came on this connection."""
@@ -280,11 +294,20 @@ class RouteTable:
             address=registration.address,
             ha_address=registration.ha_address,
             term=registration.term,
+            life=registration.life,
+            number=registration.number,
             connection_id=registration.connection_id,
             seen_ms=now_ms,
             expiry_ms=expiry_ms,
             data_version=registration.data_version,
         )
+
+    def _check_order(self, group: GroupRow | None, registration: Registration) -> None:
+        known = group.by_address(registration.address) if group else None
+        if known and known.life == registration.life and registration.number < known.number:
+            raise OvertakenError(
+                f"{registration.broker_name}: {registration.address} has registered again since"
+            )
 
     def _check_limits(self, group: GroupRow | None, registration: Registration) -> None:
         limits = self._limits

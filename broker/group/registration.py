@@ -16,6 +16,7 @@ and gets them from the first replica that registers, then from the leader whenev
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import zlib
 from collections.abc import Mapping, Sequence
@@ -103,6 +104,7 @@ class Registrar:
         self._changes = ChangedTopics()
         self._topics_changed_ms = context.boot_ms
         self._users_version = 0
+        self._numbers = itertools.count(1)
         # All topics, encoded, until they change: with thousands of them this is most of the work.
         self._body: tuple[DataVersion, bytes] | None = None
 
@@ -201,6 +203,8 @@ class Registrar:
             term=self._context.raft.term,
             shared_address=self._shared_address.held,
             has_users=self._context.guard is not None,
+            life=self._context.boot_ms,
+            number=next(self._numbers),
         )
         target.known = None
         try:
@@ -264,6 +268,7 @@ class Registrar:
             broker_address=self._context.address,
             cluster_name=self._context.config.cluster_name,
             broker_id=self._broker_id(),
+            life=self._context.boot_ms,
         )
         try:
             code = RequestCode.UNREGISTER_BROKER

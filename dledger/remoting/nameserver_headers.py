@@ -12,7 +12,8 @@ class RegisterBrokerHeader(Struct, kw_only=True):
 
     Ours: `term` (the highest one wins broker id 0), `shared_address`, an address that the leader
     took over from the one before it, and `has_users`, whether the broker asks who somebody is; None
-    from brokers that do not say.
+    from brokers that do not say. `life` differs with every start of the replica, and `number`
+    counts its registrations since then: one that arrives behind a later one is refused.
     """
 
     broker_name: str = field(name="brokerName")
@@ -27,6 +28,8 @@ class RegisterBrokerHeader(Struct, kw_only=True):
     term: Int64 = field(name="dlTerm", default=0)
     shared_address: str = field(name="dlSharedAddress", default="")
     has_users: bool | None = field(name="dlHasUsers", default=None)
+    life: Int64 = field(name="dlLife", default=0)
+    number: Int64 = field(name="dlNumber", default=0)
 
 
 class RegisterBrokerResponse(Struct, kw_only=True):
@@ -50,12 +53,13 @@ class PutUsersHeader(Struct, kw_only=True):
 
 
 class UnregisterBrokerHeader(Struct, kw_only=True):
-    """UNREGISTER_BROKER."""
+    """UNREGISTER_BROKER. `life` is ours, as in a registration: a later life is not removed."""
 
     broker_name: str = field(name="brokerName")
     broker_address: str = field(name="brokerAddr")
     cluster_name: str = field(name="clusterName", default="")
     broker_id: Int64 = field(name="brokerId", default=0)
+    life: Int64 = field(name="dlLife", default=0)
 
 
 class GetRouteHeader(Struct, kw_only=True):

@@ -22,13 +22,14 @@ class Counted(NameserverServer):
 
     def __init__(self, port, *, takes_changes=True):
         super().__init__(NameserverConfig(port=port))
-        self.sizes = []
+        self.sizes, self.numbers = [], []
         self._takes_changes = takes_changes
         self._handle, self.processor.handle = self.processor.handle, self._note
 
     def _note(self, connection, command):
         if command.code == RequestCode.REGISTER_BROKER:
             self.sizes.append(len(command.body))
+            self.numbers.append((command.ext["dlLife"], int(command.ext["dlNumber"])))
             if not self._takes_changes:
                 command = _Older(connection, command)
                 connection = command
@@ -83,6 +84,23 @@ def test_a_new_topic_costs_the_same_however_many_there_are(tmp_path):
             assert nameserver.topics() == set(broker.store.topics)
 
     asyncio.run(run())
+
+
+async def test_registrations_are_numbered_and_a_goodbye_counts(tmp_path):
+    (port,) = free_ports(1)
+    nameserver = Counted(port)
+    nameserver.processor.connection_lost = lambda _connection: None
+    await nameserver.start()
+    try:
+        async with single_broker(tmp_path, nameservers=[f"127.0.0.1:{port}"]) as (_, client):
+            await client.create_topic("t", 1)
+            await until(lambda: "t" in nameserver.topics(), "it is known")
+        assert nameserver.topics() == set()
+    finally:
+        await nameserver.stop()
+    lives, numbers = zip(*nameserver.numbers, strict=True)
+    assert len(set(lives) - {"0"}) == 1
+    assert list(numbers) == sorted(set(numbers))
 
 
 def test_a_nameserver_that_has_lost_the_topics_gets_them_all(tmp_path):

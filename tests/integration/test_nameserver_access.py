@@ -231,6 +231,35 @@ def test_who_is_let_in_while_he_waits_for_an_answer_gets_it(tmp_path, monkeypatc
     asyncio.run(run())
 
 
+async def test_users_that_come_late_on_a_connection_given_up_bring_no_right_back(tmp_path):
+    own = make_credentials("root")
+    write_credentials(tmp_path / "credentials.toml", own)
+    sealed = seal(own.seal_key, "ben", SECRETS["ben"])
+    topics = encode_register_broker(RegisterBrokerBody(topics={"bills": TopicConfig(name="bills")}))
+    place = {"brokerName": "broker-a", "brokerAddr": "127.0.0.1:1"}
+    about = {**place, "clusterName": "C", "brokerId": 0, "dlHasUsers": "true"}
+    allowed, revoked = (
+        encode_users([SharedUser("ben", ((sealed, 0),), rules=rules)])
+        for rules in ((make_rule("Topic:bills", ["Sub"]),), ())
+    )
+    server = serve(tmp_path)
+    await server.start()
+    address = f"127.0.0.1:{server.port}"
+    given_up, anew = (SigningClient(address, "root", own.secret_key) for _ in range(2))
+    ben = SigningClient(address, "ben", SECRETS["ben"])
+    try:
+        for connection in (given_up, anew):
+            assert (await connection.call(Code.REGISTER_BROKER, about, topics)).code == 0
+        assert (await anew.call(Code.PUT_USERS, place, revoked)).code == 0
+        await given_up.call(Code.PUT_USERS, place, allowed)
+        answer = await ben.call(Code.GET_ROUTEINFO_BY_TOPIC, {"topic": "bills"})
+        assert answer.code == ResponseCode.NO_PERMISSION
+    finally:
+        for client in (given_up, anew, ben):
+            await client.close()
+        await server.stop()
+
+
 async def test_a_change_of_users_reaches_open_connections(tmp_path):
     async with cluster(tmp_path) as made:
         own = Credentials(access_key="ben", secret_key=SECRETS["ben"])

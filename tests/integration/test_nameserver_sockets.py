@@ -187,6 +187,30 @@ def test_lost_connection_spares_a_broker_that_came_back_on_another() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("topics", [(), ("T",)], ids=["before a topic", "the same"])
+async def test_a_registration_that_arrives_behind_a_later_one_changes_nothing(topics) -> None:
+    async with nameserver(2) as (server, [given_up, anew]):
+        await anew.register(0, "h:10", 3, ("T",), dlLife=7, dlNumber=2)
+        table = {topic: TopicConfig(name=topic) for topic in topics}
+        body = encode_register_broker(RegisterBrokerBody(topics=table))
+        late = await given_up.register(0, "h:10", 3, body=body, dlLife=7, dlNumber=1)
+        assert "has registered again since" in late.remark
+        await given_up.client.close()
+        await until(lambda: len(server.connections) == 1)
+        assert await anew.addresses("T") == {"0": "h:10"}
+
+
+async def test_a_replica_that_starts_again_counts_anew_and_outlives_its_goodbye() -> None:
+    async with nameserver(2) as (_, [before, now]):
+        await before.register(0, "h:10", 3, ("T",), dlLife=7, dlNumber=100)
+        assert (await now.register(0, "h:10", 4, ("T",), dlLife=5, dlNumber=1)).code == 0
+        goodbye = {"brokerName": "broker-a", "brokerAddr": "h:10", "brokerId": 0}
+        await before.ask(RequestCode.UNREGISTER_BROKER, {**goodbye, "dlLife": 7})
+        assert await now.addresses("T") == {"0": "h:10"}
+        await now.ask(RequestCode.UNREGISTER_BROKER, {**goodbye, "dlLife": 5})
+        assert await now.addresses("T") is None
+
+
 def test_silent_broker_expires() -> None:
     async def scenario() -> None:
         async with nameserver(2, expiry_seconds=1) as (_, [broker, client]):
