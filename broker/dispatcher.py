@@ -35,11 +35,13 @@ class Dispatcher:
         tasks: Tasks,
         on_fatal: Callable[[BaseException], None],
         guard: Guard | None = None,
+        release_gathered: Callable[[], None] = lambda: None,
     ) -> None:
         self._is_serving = is_serving
         self._tasks = tasks
         self._on_fatal = on_fatal
         self._guard = guard
+        self._release_gathered = release_gathered
         self._routes: Mapping[int, Route] = {}
         self._forwarder: Forwarder | None = None
 
@@ -72,6 +74,7 @@ class Dispatcher:
 
     def redirect(self, connection: Connection, command: Command) -> None:
         """Hands a request that had no effect here to the leader, or refuses it."""
+        self._release_gathered()  # it came earlier, and must not reach the leader later
         if self._forwarder is None:
             connection.reply_error(command, NotLeaderError())
             return

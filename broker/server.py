@@ -407,6 +407,7 @@ class Broker:
             tasks=self._tasks,
             on_fatal=self._on_fatal,
             guard=context.guard,
+            release_gathered=commits.flush,
         )
         forwarder = self._make_forwarder(context, raft, client, dispatcher)
         services = make_services(

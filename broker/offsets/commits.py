@@ -2,8 +2,8 @@
 
 Consumers commit often and each commit is small. What arrives within a few milliseconds goes into
 one COMMIT_OFFSETS entry; of several offsets for one queue the last counts, and everybody who waits
-is answered when the entry is applied. Whoever proposes something else that moves groups has what
-was gathered proposed first (`flush`), for it came first.
+is answered when the entry is applied. Whoever proposes something else that moves groups, or hands
+a request on to another leader, has what was gathered go ahead (`flush`), for it came first.
 """
 
 from __future__ import annotations

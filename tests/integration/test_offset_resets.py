@@ -10,7 +10,7 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import decode_offset_table
-from tests.support.brokers import TestClient, single_broker
+from tests.support.brokers import TestClient, broker_group, have_lead, ready_leader, single_broker
 from tests.support.cluster import cluster
 from tests.support.waiting import until
 
@@ -108,6 +108,32 @@ async def test_a_commit_from_just_before_a_reset_does_not_undo_it(tmp_path):
         commits.flush()
         answer = await client.call(RequestCode.QUERY_CONSUMER_OFFSET, place)
         assert answer.ext["offset"] == "0"
+
+
+async def test_nor_does_it_while_the_leadership_is_handed_over(tmp_path):
+    """The reset is handed on at once; the commit must not stay behind, waiting for others."""
+
+    async with broker_group(tmp_path) as brokers:
+        leader = await ready_leader(brokers)
+        client = TestClient(leader.address)
+        await client.create_topic("t", queues=1)
+        for number in range(10):
+            await client.send("t", b"%d" % number)
+        place = {"consumerGroup": "g", "topic": "t", "queueId": 0}
+        await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, {**place, "commitOffset": 5})
+        commits = leader._parts.commits
+        commits._gather_s = 1000.0
+        commit = client.call(RequestCode.UPDATE_CONSUMER_OFFSET, {**place, "commitOffset": 10})
+        before = asyncio.create_task(commit)
+        await until(lambda: commits.under_way("g", "t", 0) == 10, "it waits for others")
+        await have_lead(brokers, next(name for name in brokers if brokers[name] is not leader))
+        fields = {"group": "g", "topic": "t", "timestamp": 0, "isForce": "true"}
+        assert (await client.call(RESET, fields)).code == 0
+        assert commits.under_way("g", "t", 0) is None
+        assert (await before).code == 0
+        answer = await client.call(RequestCode.QUERY_CONSUMER_OFFSET, place)
+        assert answer.ext["offset"] == "0"
+        await client.close()
 
 
 async def test_a_pull_takes_no_offset_back(tmp_path):
