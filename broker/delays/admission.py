@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from struct import Struct
 
 import msgspec
 
 from broker.config import TimersSection
 from broker.delays.rules import DelayRules, Parking, parse_levels
+from broker.replicated.levels import Level
 from broker.replicated.messages_command import SendIdentity
 from broker.sending.intake import Intake
 from broker.topics.catalog import NotCreatedYetError
@@ -71,6 +73,31 @@ class Delays:
             raise NotCreatedYetError(f"topic {parking.topic} is not created yet; try again")
         return topic
 
+    def identity_of(
+        self,
+        identity: SendIdentity,
+        topic: TopicConfig,
+        queue_id: int,
+        is_known: Callable[[SendIdentity], bool],
+    ) -> SendIdentity:
+        """Returns by which a repeated send of a delayed message is known.
+
+        A producer numbers its messages for each queue; parked ones of all queues share a place. So
+        each queue a producer sends to counts as a producer of its own there. The topic counts by
+        its name, for a waiting message also enters one that was deleted and created again. Programs
+        before level 2 look for it by the topic's id.
+
+        Args:
+            identity: As the producer gave it.
+            topic: Where the message is going.
+            queue_id: A queue of it.
+            is_known: Whether the parking place has seen a request under an identity.
+        """
+        by_id = _identity(identity, topic.topic_id, queue_id)
+        if self._store.level < Level.THIRD_RELEASE or is_known(by_id):
+            return by_id
+        return _identity(identity, 0, queue_id, topic.name)
+
     def recall_handle(self, topic: str, parking: Parking, unique_key: str) -> str:
         """Returns with what a client can recall the message."""
         return RecallHandle(topic, self._broker_name, parking.deliver_ms, unique_key).encode()
@@ -84,12 +111,7 @@ def parked(intake: Intake, parking: Parking) -> Intake:
     return Intake([message], intake.unique_key)
 
 
-def identity_of_parked(identity: SendIdentity, topic_id: int, queue_id: int) -> SendIdentity:
-    """Returns by which a repeated send of a delayed message is known.
-
-    A producer numbers its messages for each queue; parked ones of all queues share a place. So
-    each queue a producer sends to counts as a producer of its own there.
-    """
-    packed = _QUEUE_OF_PRODUCER.pack(identity.producer_id, topic_id, queue_id)
+def _identity(identity: SendIdentity, topic_id: int, queue_id: int, name: str = "") -> SendIdentity:
+    packed = _QUEUE_OF_PRODUCER.pack(identity.producer_id, topic_id, queue_id) + name.encode()
     derived = hashlib.blake2b(packed, digest_size=8).digest()
     return SendIdentity(int.from_bytes(derived), identity.sequence)

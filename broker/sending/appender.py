@@ -318,6 +318,10 @@ class Appender:
         self._schedule_flush()
         return False
 
+    def knows(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
+        """Returns whether `append` would not take a single message with this identity for new."""
+        return self._numbered.knows(topic_id, queue_id, identity)
+
     def append_once(
         self,
         topic: TopicConfig,

@@ -80,6 +80,13 @@ class NumberedSends:
             )
         return False
 
+    def knows(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
+        """Returns whether a producer's single message, or a later one, has come before."""
+        producer_id, sequence = identity
+        stored = self._store.find_send(producer_id, topic_id, queue_id, sequence, 1)
+        first = self._under_way.find((producer_id, topic_id, queue_id), sequence, 1)
+        return stored is not Repeated.NO or first is not Repeated.NO
+
     def _recheck(
         self,
         topic_id: int,

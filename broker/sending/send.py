@@ -8,6 +8,7 @@ and applied here: never before.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from msgspec import field
@@ -16,7 +17,7 @@ from broker import dead_letters, names
 from broker.access.guard import Guard, asker_of
 from broker.access.needs import published
 from broker.context import BrokerContext
-from broker.delays.admission import Delays, identity_of_parked, parked
+from broker.delays.admission import Delays, parked
 from broker.group.forwarding import EXT_BORN_HOST, EXT_ONCE, language_of
 from broker.insight.statistics import Counters, Statistics
 from broker.replicated.messages_command import SendIdentity
@@ -208,7 +209,8 @@ class SendProcessor:
             place, place_queue = self._delays.topic_of(parking), parking.queue_id
             header.properties = parking.properties
             if identity is not None:
-                identity = identity_of_parked(identity, topic.topic_id, queue_id)
+                is_known = partial(self._context.appender.knows, place.topic_id, place_queue)
+                identity = self._delays.identity_of(identity, topic, queue_id, is_known)
         intake = self._intake.encode(
             header,
             command.body,

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from broker.delays import admission
+from broker.replicated.levels import NEWEST
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from dledger import AsyncAdmin, AsyncProducer, AsyncPullConsumer, Message
@@ -118,6 +121,38 @@ def test_attempts_at_the_same_time_store_once(tmp_path):
                 await client.close()
 
     asyncio.run(run())
+
+
+async def send_delayed(client, topic="t", sequence=0, **more):
+    properties = {"TIMER_DELAY_MS": "600000", "UNIQ_KEY": f"K{sequence}"}
+    answer = await client.send(topic, b"a", properties=properties, ext=numbered(sequence), **more)
+    assert answer.code == 0, answer.remark
+    return answer.ext["dlDeduplicated"]
+
+
+async def test_a_delayed_message_waits_once_although_its_topic_was_made_anew(tmp_path):
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t")
+        assert await send_delayed(client) == "0"
+        assert (await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})).code == 0
+        await client.create_topic("t")
+        assert await send_delayed(client) == "1"
+        assert broker.store.timers.count() == 1
+        # Each queue of each topic has numbers of its own.
+        assert [await send_delayed(client, queue_id=1), await send_delayed(client, "u")] == [
+            "0"
+        ] * 2
+
+
+async def test_a_delayed_message_from_before_the_upgrade_is_known_after_it(tmp_path, monkeypatch):
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t")
+        with monkeypatch.context() as before:
+            before.setattr(admission, "Level", SimpleNamespace(THIRD_RELEASE=NEWEST + 1))
+            assert await send_delayed(client) == "0"
+        assert await send_delayed(client) == "1"
+        assert [await send_delayed(client, sequence=1) for _ in range(2)] == ["0", "1"]
+        assert broker.store.timers.count() == 2
 
 
 def test_stragglers_and_nonsense_are_refused_and_others_are_stored_as_ever(tmp_path):

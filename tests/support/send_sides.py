@@ -12,6 +12,7 @@ from broker.dispatcher import Dispatcher, Place, Route
 from broker.full_disk import WriteGate
 from broker.insight.statistics import Statistics
 from broker.replicated.effects import MessagesApplied
+from broker.replicated.levels import NEWEST
 from broker.sending.appender import Appender, AppenderConfig
 from broker.sending.intake import MessageIntake
 from broker.sending.send import SendProcessor
@@ -63,6 +64,7 @@ class Raft:
 class Store:
     """A few topics; nothing is applied."""
 
+    level = NEWEST
     timers = SimpleNamespace(count=lambda: 0, used_bytes=lambda: 0)
 
     def topic(self, name: str) -> TopicConfig | None:
