@@ -164,6 +164,7 @@ class GroupRow:
     members: dict[int, MemberRow] = field(default_factory=dict)  # by broker id
     topics: dict[str, TopicConfig] = field(default_factory=dict)
     topics_version: tuple[int, DataVersion] | None = None
+    is_edited: bool = False  # a topic was deleted here that its leader had announced
     leader_term: int = 0  # highest term ever registered.  Invariant: never falls.
     heard_ms: int = 0  # when a replica that knows of that term was last heard of
     leader_address: str = ""  # who registered with it; stays after the leader is gone

@@ -75,7 +75,7 @@ class RouteTable:
                 same one), or this address has since announced itself in a higher term. Nothing
                 changed.
             OvertakenError: The replica has registered again since. Nothing changed.
-            ChangesDoNotFitError: All topics are needed. Nothing changed.
+            ChangesDoNotFitError: All topics are needed. No route changed.
             FlowControlError: A limit of the table is reached. Nothing changed.
         """
         group = self._groups.get(registration.broker_name)
@@ -255,12 +255,14 @@ class RouteTable:
     def delete_topic(self, topic: str, cluster: str | None = None) -> bool:
         """Forgets a topic until a broker announces a changed table; returns whether it was known.
 
-        The brokers hold the truth: delete the topic there first.
+        The brokers hold the truth: delete the topic there first. One that announces only changes
+        is asked for all topics, for it may have created the topic again in between.
         """
         found = False
         for group in self._groups.values():
-            if cluster is None or group.cluster == cluster:
-                found = group.topics.pop(topic, None) is not None or found
+            if (cluster is None or group.cluster == cluster) and topic in group.topics:
+                del group.topics[topic]
+                found = group.is_edited = True
         return found
 
     def put_topic(self, topic: str, configs: Mapping[str, TopicConfig]) -> int:
@@ -330,6 +332,8 @@ class RouteTable:
         """Refuses changes of topics that are not the known ones."""
         if registration.since is None or registration.broker_id != LEADER_ID:
             return
+        if group is not None and group.is_edited:
+            group.topics_version = None
         versions = (registration.since, registration.data_version)  # the latter: it comes again
         if group is None or group.topics_version not in [(registration.term, v) for v in versions]:
             raise ChangesDoNotFitError(f"{registration.broker_name}: all topics are needed")
@@ -388,7 +392,7 @@ class RouteTable:
         version = (registration.term, registration.data_version)
         if group.topics_version == version:
             return False
-        group.topics_version = version
+        group.topics_version, group.is_edited = version, False
         if registration.since is not None:
             group.topics.update(registration.topics)
             for name in registration.removed:

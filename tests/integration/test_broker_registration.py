@@ -8,7 +8,7 @@ import pytest
 
 from dledger.codes import RequestCode
 from nameserver.server import NameserverConfig, NameserverServer
-from tests.support.brokers import single_broker
+from tests.support.brokers import TestClient, single_broker
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
@@ -55,13 +55,16 @@ class _Older:
 
 
 @contextlib.asynccontextmanager
-async def registered(directory, **options):
+async def registered(directory, timing=None, **options):
     (port,) = free_ports(1)
     nameserver = Counted(port, **options)
     await nameserver.start()
     address = f"127.0.0.1:{port}"
     try:
-        async with single_broker(directory, nameservers=[address]) as (broker, client):
+        async with single_broker(directory, nameservers=[address], timing=timing) as (
+            broker,
+            client,
+        ):
             await until(lambda: "TBW102" in nameserver.topics(), "the broker is registered")
             yield nameserver, broker, client
     finally:
@@ -114,6 +117,22 @@ def test_a_nameserver_that_has_lost_the_topics_gets_them_all(tmp_path):
             await until(lambda: nameserver.topics() == set(broker.store.topics), "all are")
 
     asyncio.run(run())
+
+
+async def test_a_topic_that_is_made_anew_before_nameservers_delete_it_keeps_its_route(tmp_path):
+    async with registered(tmp_path, {"register_interval_s": 0.2}) as (nameserver, _, client):
+        await client.create_topic("t", 1)
+        await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})
+        await client.send("t", b"of a producer that still runs")
+        await client.create_topic("later", 1)
+        await until(lambda: {"t", "later"} <= nameserver.topics(), "it is known again")
+        admin = TestClient(f"127.0.0.1:{nameserver.port}")
+        assert (await admin.call(RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": "t"})).code == 0
+        await admin.close()
+        await until(lambda: "t" in nameserver.topics(), "the broker's word counts")
+        nameserver.sizes.clear()
+        await until(lambda: len(nameserver.sizes) >= 2, "it registers on")
+        assert max(nameserver.sizes) < 1000, "only changes, as before"
 
 
 def test_one_that_takes_no_changes_gets_all_but_seldom(tmp_path, monkeypatch):
