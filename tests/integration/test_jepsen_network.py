@@ -64,6 +64,8 @@ def _path(space: str) -> Path:
 
 def _bound(address: str) -> socket.socket:
     found = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    # Room for a whole burst: the usual buffer holds 166 of these datagrams if the reader is late.
+    found.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
     found.bind((address, PORT))
     found.settimeout(0.5)
     return found
