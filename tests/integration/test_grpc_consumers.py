@@ -8,6 +8,7 @@ import pytest
 
 from broker.grpc import renewal
 from broker.grpc.receiving import poll_time_s
+from broker.replicated.command_types import CommandType
 from broker.replicated.pop_holds import all_holds
 from dledger.codes import RequestCode
 from dledger.grpc import definitions_pb2 as pb
@@ -336,17 +337,25 @@ def test_a_push_consumer_keeps_its_message_until_it_is_gone(tmp_path, monkeypatc
 def test_messages_for_a_client_that_went_before_its_answer_come_again_soon(tmp_path):
     async def scenario(broker, client, consumer):
         popper = Popper(client, "t")
+        propose, held = broker.raft.propose, []
+
+        def hold_first_pop(command, callback, *more):
+            if held or more or command[0] != CommandType.POP_MESSAGES:
+                propose(command, callback, *more)
+            else:
+                held.append((command, callback))
+
+        broker.raft.propose = hold_first_pop
         call = consumer.connection.begin(
             "/apache.rocketmq.v2.MessagingService/ReceiveMessage", consumer.metadata, 30
         )
         call.write(consumer.receive_request(poll_s=20, invisible_s=600).SerializeToString())
         call.half_close()
-        await asyncio.sleep(0.1)
-        sending = asyncio.create_task(client.send("t", b"x"))
-        while broker.store.queue_bounds(broker.store.topic("t").topic_id, 0)[1] == 0:
-            await asyncio.sleep(0)
+        await client.send("t", b"x")
+        await until(lambda: held, "the message is chosen for the client")
         consumer.connection.close()
-        await sending
+        await until(lambda: not broker._grpc._server.connections, "the broker has seen it go")
+        propose(*held[0])
         ((message, _),) = await popper.pop(poll_ms=10_000)
         assert message.body == b"x"
 
