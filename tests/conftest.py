@@ -1,9 +1,11 @@
 """Tests may be coroutines: each runs in an event loop of its own."""
 
 import asyncio
+import importlib
 import inspect
 import logging
 import signal
+import sys
 import threading
 
 import pytest
@@ -32,6 +34,15 @@ def logging_as_before():
             root.removeHandler(handler)
     if root.level != level:
         root.setLevel(level)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def no_celery_clients_left():
+    """Celery's `close` leaves connections open; their clients would dial later tests' ports."""
+    yield
+    if "dledger.celery.link" in sys.modules:
+        importlib.import_module("kombu.pools").reset()
+        sys.modules["dledger.celery.link"].LINKS.close()  # such as those that wait for results
 
 
 @pytest.fixture
