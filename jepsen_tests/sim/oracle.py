@@ -292,7 +292,9 @@ class Oracle:
         term = node.term
         if term < self._terms.get(replica, 0):
             self.violated("term-falls", f"{process}: term {self._terms[replica]} then {term}")
-        self._terms[replica] = term
+        # One that could not store a new term has halted, and nobody hears of that term from it.
+        if not getattr(node, "_stopped", False):
+            self._terms[replica] = term
         if node.applied_index > max(commit, 1, self._installed.get(replica, 0)):
             self.violated("applied-ahead", f"{process}: {node.applied_index} over {commit}")
         if log.durable_index > log.last_index:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -183,3 +184,12 @@ def test_a_restart_forgets_no_vote(
     oracle.forget("r0")  # it is somebody else from now on
     oracle.voted("r0", 2, "r2")
     assert len(oracle.violations) == (not is_kept)
+
+
+@pytest.mark.parametrize(("has_halted", "rules"), [(False, ["term-falls"]), (True, [])])
+def test_a_term_counts_after_a_restart_unless_the_replica_halted_over_it(has_halted, rules) -> None:
+    oracle = Oracle(SimpleNamespace(time=lambda: 0.0), 0.0, NAMES)
+    for process, term, stopped in (("r0#1", 3, False), ("r0#1", 5, has_halted), ("r0#2", 3, False)):
+        node = SimpleNamespace(term=term, commit_index=0, applied_index=0, _stopped=stopped)
+        oracle.observe(process, "r0", node, Log())
+    assert [violation.rule for violation in oracle.violations] == rules
