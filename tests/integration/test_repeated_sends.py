@@ -139,9 +139,8 @@ async def test_a_delayed_message_waits_once_although_its_topic_was_made_anew(tmp
         assert await send_delayed(client) == "1"
         assert broker.store.timers.count() == 1
         # Each queue of each topic has numbers of its own.
-        assert [await send_delayed(client, queue_id=1), await send_delayed(client, "u")] == [
-            "0"
-        ] * 2
+        assert await send_delayed(client, queue_id=1) == "0"
+        assert await send_delayed(client, "u") == "0"
 
 
 async def test_a_delayed_message_from_before_the_upgrade_is_known_after_it(tmp_path, monkeypatch):
