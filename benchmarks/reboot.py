@@ -59,7 +59,7 @@ class LogWriter:
         self,
         command: Any,
         callback: Callable[[object, DLedgerError | None], None],
-        _on_committed: Callable[[], None] | None = None,
+        _on_committed: Callable[[], bool] | None = None,
     ) -> None:
         log = self.log
         log.reserve(command.size_bytes + log.record_header_bytes)

@@ -70,6 +70,7 @@ SETTLED = frozenset(
         "raft.pending_bytes_max",
         "raft.reset_election_max_ms",
         "raft.retransmit_ms",
+        "raft.spare_patience_ms",
         "raft.window_bytes",
         "store.map_bytes",
         "store.tail_cache_bytes",

@@ -24,6 +24,11 @@ from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
 
+# They know of the messages under way, and so need not see them applied.
+_SENDS = frozenset(
+    {RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE}
+)
+
 
 class Dispatcher:
     """Hands requests to processors by their code."""
@@ -36,12 +41,14 @@ class Dispatcher:
         on_fatal: Callable[[BaseException], None],
         guard: Guard | None = None,
         release_gathered: Callable[[], None] = lambda: None,
+        apply_answered: Callable[[], None] = lambda: None,
     ) -> None:
         self._is_serving = is_serving
         self._tasks = tasks
         self._on_fatal = on_fatal
         self._guard = guard
         self._release_gathered = release_gathered
+        self._apply_answered = apply_answered
         self._routes: Mapping[int, Route] = {}
         self._forwarder: Forwarder | None = None
 
@@ -64,6 +71,8 @@ class Dispatcher:
             except DLedgerError as error:
                 connection.reply_error(command, error)
                 return
+        if command.code not in _SENDS:
+            self._apply_answered()
         if route.place is Place.LEADER and not self._is_serving():
             self.redirect(connection, command)
             return

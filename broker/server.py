@@ -408,6 +408,7 @@ class Broker:
             on_fatal=self._on_fatal,
             guard=context.guard,
             release_gathered=commits.flush,
+            apply_answered=raft.apply_answered,
         )
         forwarder = self._make_forwarder(context, raft, client, dispatcher)
         services = make_services(
@@ -425,6 +426,9 @@ class Broker:
         context.shared_host = lambda: shared.held_packed
         registrar = Registrar(context, catalog, client, config.nameservers, shared)
         popping = services.popping
+        context.appender.is_awaited = lambda *queue: (
+            context.long_polls.has_waiting(*queue) or popping.pops.has_waiting(*queue)
+        )
         listeners = (
             services.lock_clock,
             services.transactions,

@@ -57,7 +57,7 @@ class RaftView(Protocol):
         self,
         command: Any,
         callback: Callable[[object, DLedgerError | None], None],
-        on_committed: Callable[[], None] | None = None,
+        on_committed: Callable[[], bool] | None = None,
     ) -> None:
         """Proposes a command; raises when it refuses, otherwise calls back once.
 
@@ -73,6 +73,10 @@ class RaftView(Protocol):
         self, target: str | None = None, *, timeout_s: float = ...
     ) -> str | None:
         """Hands the leadership to another replica."""
+        ...
+
+    def apply_answered(self) -> None:
+        """Applies the entries that were answered ahead of it."""
         ...
 
     async def read_barrier(self) -> None:

@@ -63,6 +63,7 @@ class BrokerMetrics(Collector):
 
     def pieces(self) -> Iterator[bytes]:
         """Yields everything in Prometheus' text form, piece by piece."""
+        self._context.raft.apply_answered()
         name = ""
         for family in self.collect():
             text = generate_latest(_Only(family))
@@ -73,6 +74,7 @@ class BrokerMetrics(Collector):
 
     def rocketmq_pieces(self) -> Iterator[bytes]:
         """Yields some of it by the names that dashboards for RocketMQ 5 use."""
+        self._context.raft.apply_answered()
         config, statistics = self._context.config, self._context.statistics
         metrics = RocketmqMetrics(config.cluster_name, config.replica_id, statistics)
         found: list[tuple[Backlog, float]] = []

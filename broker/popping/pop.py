@@ -523,6 +523,11 @@ class PopProcessor:
             for topic_id, queue_id in queues:
                 self._wake_soon(topic_id, queue_id)
 
+    def has_waiting(self, topic_id: int, queue_id: int) -> bool:
+        """Returns whether a pop waits that new messages of a queue would wake."""
+        polls = self._polls
+        return polls.has_waiting(topic_id, queue_id) or polls.has_waiting(topic_id, ANY_QUEUE)
+
     def acknowledged(self, topic: str) -> None:
         """Notes that less of a topic is out than before."""
         config = self._context.store.topic(topic)

@@ -123,6 +123,10 @@ class LongPolls:
             self._remove(pull)
         return woken
 
+    def has_waiting(self, topic_id: int, queue_id: int) -> bool:
+        """Returns whether a pull waits at a queue."""
+        return (topic_id, queue_id) in self._queues
+
     def waiting(self, topic_id: int, queue_id: int) -> list[ParkedPull]:
         """Returns the pulls that wait at a queue; they stay."""
         return list(self._queues.get((topic_id, queue_id), ()))

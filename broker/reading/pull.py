@@ -53,6 +53,10 @@ UNITS_SCANNED_MAX = 8192
 MESSAGES_TESTED_MAX = 1024
 
 _ALL_OFFSETS = 1 << 62
+# As numbers: an operation on a flag is three calls.
+_COMMIT_OFFSET = int(PullFlag.COMMIT_OFFSET)
+_SUSPEND = int(PullFlag.SUSPEND)
+_SUBSCRIPTION = int(PullFlag.SUBSCRIPTION)
 # As a client announces itself whose consumers look at the tags of what they get.
 _FILTERS_TAGS_ITSELF = "JAVA"
 
@@ -488,10 +492,10 @@ class PullProcessor:
         wanted = header.bytes_max if header.bytes_max and header.bytes_max > 0 else BYTES_DEFAULT
         pull.bytes_max = min(wanted, limits.pull_bytes_max)
         pull.codes, pull.sql = self._filter(header, command.language)
-        if header.sys_flag & PullFlag.SUSPEND and header.suspend_timeout_ms > 0:
+        if header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0:
             longest_ms = int(config.timing.suspend_max_s * 1000)
             pull.deadline_ms = self._now_ms() + min(header.suspend_timeout_ms, longest_ms)
-        if header.sys_flag & PullFlag.COMMIT_OFFSET and header.commit_offset >= 0:
+        if header.sys_flag & _COMMIT_OFFSET and header.commit_offset >= 0:
             self._commit_offset(
                 header.consumer_group, topic.name, header.queue_id, header.commit_offset
             )
@@ -500,7 +504,7 @@ class PullProcessor:
     def _filter(
         self, header: PullMessageHeader, language: str
     ) -> tuple[TagCodes, SqlFilter | None]:
-        if header.sys_flag & PullFlag.SUBSCRIPTION:
+        if header.sys_flag & _SUBSCRIPTION:
             if is_sql(header.expression_type):
                 return None, compile_sql(header.subscription)
             return parse_tag_expression(header.subscription), None

@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import starmap
 from typing import NamedTuple, Protocol
 
 from broker.replicated import riders
@@ -136,7 +137,6 @@ class _Gathering:
         "_owner",
         "_riders_bytes",
         "builder",
-        "is_committed",
         "prefix",
         "requests",
         "riders",
@@ -155,7 +155,6 @@ class _Gathering:
         self._owner = owner
         self.builder = MessagesBuilder(limits)
         self.prefix = prefix  # another command, of which the messages are a part
-        self.is_committed = False
         self.whole = whole  # called back instead of each request's own callback
         self.size_bytes = len(prefix) + self.builder.size_bytes
         self.requests: list[AppendRequest] = []
@@ -169,9 +168,9 @@ class _Gathering:
         self.size_bytes = len(self.prefix) + self.builder.size_bytes
         self.singles.append(request)
 
-    def add(self, request: AppendRequest, queue_id: int, rider: Rider | None) -> None:
+    def add(self, request: AppendRequest, rider: Rider | None) -> None:
         """Adds the messages of a request."""
-        self.builder.add(request.topic.topic_id, queue_id, request.part)
+        self.builder.add(request.topic.topic_id, request.queue_id, request.part)
         self.size_bytes = len(self.prefix) + self.builder.size_bytes
         if rider is not None:
             self.riders.append((rider, request.part, request.topic.topic_id))
@@ -236,6 +235,8 @@ class Appender:
         self._numbered = NumberedSends(store, self._under_way)
         self.message_ids = message_ids
         self.group_ms = group_ms or clock.wall_ms
+        # Whether a consumer waits at a queue, by topic id and queue id.
+        self.is_awaited: Callable[[int, int], bool] = lambda _topic_id, _queue_id: True
         self._store_timestamp_ms = 0
         self._waiting: deque[_Gathering] = deque()  # the last one may still grow
         self._gatherers: list[Callable[[], None]] = []
@@ -296,8 +297,8 @@ class Appender:
             StaleSequenceError: Later messages of the producer are stored already; whether this
                 request is, nobody remembers.
 
-        Durability: at the callback without error the messages are durable on a majority and
-        applied here.
+        Durability: at the callback without error the messages are durable on a majority and,
+        without `leave`, applied here.
         """
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
@@ -313,7 +314,7 @@ class Appender:
         request = AppendRequest(part, topic, queue_id, callback, leave)
         if request.lane is not None:
             self._under_way.add(request.lane, request)
-        gathering.add(request, queue_id, rider)
+        gathering.add(request, rider)
         self._pending_bytes += gathering.size_bytes - before
         self._schedule_flush()
         return False
@@ -437,7 +438,7 @@ class Appender:
         gathering = _Gathering(self, self._config.lanes, prefix, callback)
         for topic, queue_id, messages in items:
             part = Part(topic.topic_id, messages)
-            gathering.add(AppendRequest(part, topic, queue_id, _nothing), queue_id, None)
+            gathering.add(AppendRequest(part, topic, queue_id, _nothing), None)
         size = gathering.size_bytes
         self._check_room(sum(len(messages) for _, _, messages in items), size)
         self._waiting.append(gathering)
@@ -528,15 +529,16 @@ class Appender:
 
     # --- answering --------------------------------------------------------------------------
 
-    def _answer_early(self, gathering: _Gathering) -> None:
+    def _answer_early(self, gathering: _Gathering) -> bool:
         """Answers those who only want to know their messages' places, before these are applied.
 
-        Nothing else runs until they are, so whoever was answered finds his messages.
+        They are before any request but a send is handled (`Dispatcher`), so whoever was answered
+        finds his messages.
+
+        Returns:
+            Whether everybody is answered, and no consumer waits for the messages.
         """
-        if gathering.is_committed:  # the apply is tried again
-            return
-        gathering.is_committed = True
-        topic = self._store.topic_by_id
+        topic, is_awaited = self._store.topic_by_id, self.is_awaited
         early = [
             request
             for request in gathering.requests
@@ -544,12 +546,19 @@ class Appender:
         ]
         for request in early:
             request.answer(None)
+        may_wait = len(early) == len(gathering.requests)
+        may_wait = may_wait and gathering.whole is None and not gathering.riders
         for request in early:
             if request.leave is not None:
                 request.leave()
+            may_wait = may_wait and not is_awaited(request.topic.topic_id, request.queue_id)
         for singles, _, on_committed in gathering.singles:
             if on_committed is not None and all(topic(topic_id) for topic_id, _ in singles.runs):
                 on_committed()
+                may_wait = may_wait and not any(starmap(is_awaited, singles.runs))
+            else:
+                may_wait = False
+        return may_wait
 
     def _answer(self, gathering: _Gathering, result: object, error: DLedgerError | None) -> None:
         if error is None and self.message_ids is not None:

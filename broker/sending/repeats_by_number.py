@@ -67,7 +67,7 @@ class NumberedSends:
             return True
         first = self._under_way.find((producer_id, topic_id, queue_id), sequence, count)
         if isinstance(first, AppendRequest):
-            if first.decided:  # its time is over, but not its proposal's
+            if first.is_overdue:  # its time is over, but not its proposal's
                 loop.call_later(
                     RECHECK_S, self._recheck, topic_id, queue_id, identity, count, callback
                 )

@@ -23,7 +23,17 @@ Lane = tuple[int, int, int]  # producer id, topic id, queue id
 class AppendRequest:
     """Messages of one request on their way, and who waits for their outcome."""
 
-    __slots__ = ("callbacks", "count", "decided", "identity", "lane", "leave", "part", "topic")
+    __slots__ = (
+        "callbacks",
+        "count",
+        "identity",
+        "is_overdue",
+        "lane",
+        "leave",
+        "part",
+        "queue_id",
+        "topic",
+    )
 
     def __init__(
         self,
@@ -35,10 +45,11 @@ class AppendRequest:
     ) -> None:
         self.part = part
         self.topic = topic
+        self.queue_id = queue_id
         self.callbacks = [callback]
         self.identity = part.identity
         self.count = len(part.messages)
-        self.decided = False
+        self.is_overdue = False  # nobody waits any more, but it may still be applied
         self.leave = leave  # what sends the answer off, if that may leave before the apply
         identity = part.identity
         self.lane: Lane | None = (
@@ -47,7 +58,6 @@ class AppendRequest:
 
     def answer(self, error: DLedgerError | None) -> None:
         """Calls everyone back who has not been yet."""
-        self.decided = True
         part = self.part
         callbacks, self.callbacks = self.callbacks, []
         for callback in callbacks:
@@ -95,6 +105,7 @@ class RequestsUnderWay:
             # Its proposal was encoded long ago.
             request.part.messages = ()
             request.part.stems = []
+            request.is_overdue = True
             self._overdue.append(request)
             return
         self._remove(request)

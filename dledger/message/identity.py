@@ -172,6 +172,8 @@ class UniqueKeyGenerator:
         Args:
             count: How many; 0 or more.
         """
+        if count == 1:
+            return [self()]
         now_ms = self._now_ms()
         with self._lock:
             first = max(self._last + 1, now_ms << 16)

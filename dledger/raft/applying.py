@@ -3,6 +3,10 @@
 After a reboot there may be millions of them, and nobody is served before the leader has applied
 its own. Replicas that share its machine (`dledger up`, a test) would take the processors from it,
 so they let it go ahead.
+
+Some proposals are answered as soon as they are committed (`RaftNode.propose`). If nobody waits for
+their effects, the leader applies several of them together, as its followers do: a transaction of
+the state costs far more than a small entry in it.
 """
 
 from __future__ import annotations
@@ -43,6 +47,8 @@ class Applying(CatchUp):
     _config: RaftConfig
     _stride: Stride
     _apply_at: float  # not before
+    _apply_by: float  # what was put off on a leader: not later
+    _is_applying: bool
     _leader_unapplied: int  # entries that the leader has yet to apply, as it said last
     _awaited: int  # followers apply up to here at once, and say so; see `apply_barriers`
     _SyncObj__raftCommitIndex: int
@@ -63,13 +69,34 @@ class Applying(CatchUp):
         else:
             self._host.wake_within(self._config.apply_delay_ms / 1000)
 
-    def _apply(self) -> None:
+    def apply_up_to(self, index: int) -> None:
+        """Applies what was put off, now; not if this is called by a callback of applying."""
+        while self._SyncObj__raftLastApplied < index and not self._is_applying:
+            before = self._SyncObj__raftLastApplied
+            self._apply(may_wait=False)
+            if self._SyncObj__raftLastApplied == before:
+                return  # the disk is full
+
+    def _apply(self, *, may_wait: bool = True) -> None:
         applied = self._SyncObj__raftLastApplied
         # Never ahead of the own disk: after a power cut the state machine must not know entries
         # that the log lost.
         ready = min(self._SyncObj__raftCommitIndex, self._log.durable_index)
         if ready <= applied:
             return
+        self._is_applying = True
+        try:
+            if may_wait and self._host.answer_early(applied, ready):
+                now = self._time.now
+                self._apply_by = min(self._apply_by, now + self._config.apply_delay_ms / 1000)
+                if now < self._apply_by:
+                    return
+            self._apply_by = float("inf")
+            self._apply_turn(applied, ready)
+        finally:
+            self._is_applying = False
+
+    def _apply_turn(self, applied: int, ready: int) -> None:
         began = self._clock.monotonic()
         if began < self._apply_at and self._lets_leader_go_ahead():
             self._host.wake_within(self._apply_at - began)

@@ -16,7 +16,10 @@ class RaftConfig:
         commit_notice_ms: The leader tells followers about a commit after this time, if no new
             entries have told them before.
         apply_delay_ms: A follower collects committed entries for this long and applies them
-            together.
+            together. So does a leader with messages that nobody waits to read.
+        spare_delay_ms: Followers that a commit does not need get new entries at this interval,
+            together. 0: each at once.
+        spare_patience_ms: All followers get entries at once when a commit takes longer than this.
         election_timeout_min_ms: A follower that hears nothing from the leader stands for election
             after a random time of at least this, or within 60 ms when the connection closes.
         election_timeout_max_ms: … and at most this.
@@ -37,6 +40,8 @@ class RaftConfig:
     heartbeat_ms: int = 75
     commit_notice_ms: int = 25
     apply_delay_ms: int = 25
+    spare_delay_ms: int = 25
+    spare_patience_ms: int = 5
     election_timeout_min_ms: int = 300
     election_timeout_max_ms: int = 600
     check_quorum_ms: int = 900
@@ -51,8 +56,10 @@ class RaftConfig:
     apply_count_max: int = 16_384
 
     def __post_init__(self) -> None:
+        if self.spare_delay_ms < 0:
+            raise ConfigError("spare_delay_ms", self.spare_delay_ms, "must not be negative")
         for name, value in vars(self).items():
-            if value <= 0:
+            if value <= 0 and name != "spare_delay_ms":
                 raise ConfigError(name, value, "must be greater than 0")
         if self.election_timeout_min_ms <= 3 * self.heartbeat_ms:
             raise ConfigError(

@@ -20,8 +20,8 @@ only as far as its own log is durable, because the library always counts the lea
 
 Also here: a bounded window to each follower instead of the library's unbounded sends. What a
 majority decides is in `quorum`, pre-vote and the transfer of leadership in `elections`, what
-becomes of committed entries in `applying`. pysyncobj is pinned exactly; `check_upstream` fails
-loudly if a private member that we rely on is gone.
+becomes of committed entries in `applying`, who gets entries later in `spares`. pysyncobj is pinned
+exactly; `check_upstream` fails loudly if a private member that we rely on is gone.
 
 Every call from outside sees one time, that of its beginning: however long it is held up in the
 middle, it does not decide one half by one time and the other half by another.
@@ -46,6 +46,7 @@ from dledger.raft.membership import Membership
 from dledger.raft.progress import ROUNDS_PER_TERM, Progress
 from dledger.raft.protocols import EngineHost, LogStorage
 from dledger.raft.refusal import Refusal
+from dledger.raft.spares import Spares
 from dledger.raft.upstream import (
     FOLLOWER,
     LEADER,
@@ -100,12 +101,15 @@ class Engine(Applying):
         self._peers = {}
         self._targets = {}
         self._lives = {}
+        self._spares = Spares(config, self._last_to_confirm)
         self._commit_told = 0
         self._notice_at = float("inf")  # when followers are told of a commit, if nothing else does
         self._outgoing: dict[str, OutgoingSnapshot] = {}
         self._incoming: IncomingSnapshot | None = None
         self._stride = Stride(config.apply_count_max)
         self._apply_at = 0.0
+        self._apply_by = float("inf")
+        self._is_applying = False
         self._leader_unapplied = 0
         self._awaited = 0
         self._begin()
@@ -156,6 +160,8 @@ class Engine(Applying):
         self._apply()
         self._settle_configuration()
         if self._SyncObj__raftState == LEADER:
+            if self._spares.review(self._SyncObj__raftCommitIndex, self._time.now):
+                self._send_to_all()
             if self._time.now >= self._SyncObj__newAppendEntriesTime:
                 self._SyncObj__sendAppendEntries()
             self._tell_commit_if_idle()
@@ -175,12 +181,13 @@ class Engine(Applying):
         """Appends a command as leader and returns its index. The room was reserved before."""
         self._begin()
         invariant(self._SyncObj__raftState == LEADER, "only a leader may propose")
-        index = self._log.last_index + 1
+        index, offset = self._log.last_index + 1, self._log.offset_end
         self._SyncObj__raftLog.add(command, index, self._SyncObj__raftCurrentTerm)
         self._log.request_sync()
-        for peer in self._targets.values():
-            self._send_to(peer)
+        self._spares.proposed(index, self._log.offset_end - offset, self._time.now)
+        self._send_to_all()
         self._notice_at = float("inf")  # the entry has carried the commit index
+        self._host.wake_within(self._spares.deadline() - self._time.now)
         return index
 
     def durable_changed(self) -> None:
@@ -235,7 +242,8 @@ class Engine(Applying):
     def next_deadline(self) -> float:
         """Returns the monotonic time of the next thing to do without a message."""
         if self._SyncObj__raftState == LEADER:
-            return min(float(self._SyncObj__newAppendEntriesTime), self._notice_at)
+            heartbeat_at = float(self._SyncObj__newAppendEntriesTime)
+            return min(heartbeat_at, self._notice_at, self._apply_by, self._spares.deadline())
         return float(self._SyncObj__raftElectionDeadline) if self._can_campaign() else float("inf")
 
     def raft_state(self) -> int:
@@ -277,6 +285,7 @@ class Engine(Applying):
             progress.last_progress = now
         self._ack = None
         self._drop_outgoing()
+        self._spares = Spares(self._config, self._last_to_confirm)
         self._commit_told = self._awaited = 0
         self._round = self._SyncObj__raftCurrentTerm * ROUNDS_PER_TERM
         super()._SyncObj__onBecomeLeader()
@@ -512,6 +521,9 @@ class Engine(Applying):
             if self._needs_snapshot(node, next_index):
                 self._pump_snapshot(node)
         self._send_to(node)
+        if progress.is_full:
+            self._spares.dismiss()
+            self._send_to_all()
         if self.can_commit() or not message["success"] or self._host.awaits_followers():
             self._host.wake()
 
@@ -563,6 +575,7 @@ class Engine(Applying):
         now = self._time.now
         self._SyncObj__newAppendEntriesTime = now + self._config.heartbeat_ms / 1000
         self._round += 1
+        self._spares.release(self._log.last_index, now)
         for peer_id, peer in self._targets.items():
             if peer not in self._SyncObj__connectedNodes:
                 continue
@@ -582,6 +595,10 @@ class Engine(Applying):
         silent_ms = (now - progress.last_progress) * 1000
         return silent_ms >= self._config.retransmit_ms and not self._host.buffered_bytes(peer_id)
 
+    def _send_to_all(self) -> None:
+        for peer in self._targets.values():
+            self._send_to(peer)
+
     def _send_to(self, node: Node) -> bool:
         """Sends entries as far as the follower's window allows; False if none was due."""
         if node not in self._SyncObj__connectedNodes or node.id in self._outgoing:
@@ -589,9 +606,10 @@ class Engine(Applying):
         if node.id not in self._targets:
             return False  # it is being removed
         progress = self._progress[node.id]
+        last_index = self._spares.limit(node.id, self._log.last_index)
         sent = False
         while (
-            self._SyncObj__raftNextIndex[node] <= self._log.last_index
+            self._SyncObj__raftNextIndex[node] <= last_index
             and progress.in_flight_bytes < self._config.window_bytes
         ):
             if not self._send_append(node, progress, entries=True):

@@ -163,6 +163,7 @@ class RaftNode(SnapshotHost):
     async def stop(self) -> None:
         """Stops taking part. Proposals under way end as indefinite."""
         try:
+            self.apply_answered()
             if not self._stopped:
                 self._halt(LeadershipLostError("the replica was stopped; the outcome is unknown"))
         finally:
@@ -315,13 +316,15 @@ class RaftNode(SnapshotHost):
         self,
         command: Buffer | StampedCommand,
         callback: ProposalCallback,
-        on_committed: Callable[[], None] | None = None,
+        on_committed: Callable[[], bool] | None = None,
     ) -> None:
         """Proposes a command; the callback gets `(result, None)` or `(None, error)`, once.
 
-        `on_committed` may be called before: when the entry is committed, and applied is exactly
-        what precedes it. Who knows the result from that need not wait until the state is written.
-        It may be called again, and must not read what the entry changes.
+        `on_committed` may be called once before: when the entry is committed, and not applied. Who
+        knows the result from the state need not wait until that is written. It returns whether
+        nobody waits for the entry's effects, and no such result of a later entry depends on them.
+        Only entries that have said so may be unapplied at the call. They are applied within
+        `apply_delay_ms`; whoever reads what they change calls `apply_answered` first.
 
         Raises, without calling back and with nothing proposed:
             NotLeaderError: This replica does not serve as leader.
@@ -342,7 +345,7 @@ class RaftNode(SnapshotHost):
         size: int,
         append: Callable[[], int],
         callback: ProposalCallback,
-        on_committed: Callable[[], None] | None = None,
+        on_committed: Callable[[], bool] | None = None,
     ) -> None:
         term = self._serving_term
         if term is None or self._stopped or not self.is_serving:
@@ -384,6 +387,15 @@ class RaftNode(SnapshotHost):
 
         propose(done)
         return await future
+
+    def apply_answered(self) -> None:
+        """Applies the entries that were answered ahead of it; see `propose`."""
+        index = self._pending.told_index
+        if index > self._machine.applied_index and not self._stopped:
+            try:
+                self._engine.apply_up_to(index)
+            except Exception as error:
+                self._fatal(error)
 
     async def read_barrier(self) -> None:
         """Waits until this leader is confirmed by a majority and has applied what it knew.
@@ -451,6 +463,7 @@ class RaftNode(SnapshotHost):
         deadline = self._clock.monotonic() + timeout_s
         transfer = self._transfer = Transfer(candidates, self.term, deadline)
         logger.info("handing the leadership over: term=%d target=%s", self.term, target or "any")
+        self._engine.begin_round()  # spare followers get what they lack
         self.wake()
         return await transfer.result
 
@@ -464,12 +477,19 @@ class RaftNode(SnapshotHost):
         """Bytes to the peer that the network has not taken."""
         return self._transport.buffered_bytes(peer_id)
 
+    def answer_early(self, applied: int, ready: int) -> bool:
+        """Tells who wants to know of entries that are committed; whether applying them may wait."""
+        return (
+            self.is_serving
+            and self._apply_error is None
+            and self._pending.committed(applied, ready)
+            and not self._barriers
+        )
+
     def apply(self, entries: Sequence[Any]) -> bool:
         """Applies committed entries and answers their proposals."""
         if self._clock.monotonic() < self._apply_blocked_until:
             return False
-        if len(entries) == 1 and self._apply_error is None:
-            self._pending.committed(entries[0])
         try:
             results = self._machine.apply(entries)
         except DiskFullError as error:

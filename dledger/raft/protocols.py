@@ -387,6 +387,10 @@ class EngineHost(Protocol):
         """Sends a message."""
         ...
 
+    def answer_early(self, applied: int, ready: int) -> bool:
+        """Tells who wants to know of entries that are committed; whether applying them may wait."""
+        ...
+
     def apply(self, entries: Sequence[Any]) -> bool:
         """Applies committed entries and answers their proposals; False: not now, try again."""
         ...

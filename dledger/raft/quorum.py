@@ -26,9 +26,8 @@ class Quorum(Roster):
         return bool((others + 1) * 2 > len(self._SyncObj__otherNodes) + 1)
 
     def can_commit(self) -> bool:
-        """Whether a leader's next tick will find something to commit or to apply."""
-        commit = self._SyncObj__raftCommitIndex
-        return self._SyncObj__raftLastApplied < commit or self._committable() > commit
+        """Whether a leader's next tick will find something to commit."""
+        return self._committable() > self._SyncObj__raftCommitIndex
 
     def _commit(self) -> None:
         """Commits what a majority has confirmed."""
@@ -48,6 +47,13 @@ class Quorum(Roster):
         else:
             index = self._log.durable_index
         return index if index >= self._SyncObj__noopIDx else 0
+
+    def _last_to_confirm(self) -> list[str]:
+        """Returns the voters beyond a majority, of those that have confirmed most; see `spares`."""
+        if any(progress.is_full for progress in self._progress.values()):
+            return []
+        voters = sorted(self.voter_ids(), key=lambda voter: -self._progress[voter].acked)
+        return voters[(len(self._SyncObj__otherNodes) + 1) // 2 :]
 
     def round_confirmed(self, number: int) -> bool:
         """Whether a majority, this replica included, answered that broadcast or a later one."""

@@ -7,7 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -15,6 +15,10 @@ from dledger.errors import DLedgerError, ProposalRejectedError
 from dledger.raft.protocols import ProposalCallback
 
 logger = logging.getLogger(__name__)
+
+# So much may be answered and not applied: more would save little, and make the apply a pause.
+PUT_OFF_COUNT_MAX: Final = 16
+PUT_OFF_BYTES_MAX: Final = 64 * 1024
 
 
 class Proposal(msgspec.Struct, frozen=True):
@@ -25,7 +29,7 @@ class Proposal(msgspec.Struct, frozen=True):
     size_bytes: int
     deadline: float
     callback: ProposalCallback
-    on_committed: Callable[[], None] | None = None
+    on_committed: Callable[[], bool] | None = None
 
 
 class Proposals:
@@ -44,6 +48,9 @@ class Proposals:
         self._waiting: deque[Proposal] = deque()
         self._on_raised = on_raised
         self.size_bytes = 0
+        self.told_index = 0  # the last entry whose `on_committed` was called
+        self._told_bytes = 0  # of those that are not applied
+        self._may_wait = True  # all of these have said so
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -56,15 +63,26 @@ class Proposals:
         self._waiting.append(proposal)
         self.size_bytes += proposal.size_bytes
 
-    def committed(self, entry: Any) -> None:
-        """Tells who waits for the entry that it is the next one to be applied."""
-        proposal = self._waiting[0] if self._waiting else None
-        if (
-            proposal is not None
-            and proposal.on_committed is not None
-            and (proposal.index, proposal.term) == (entry.index, entry.term)
-        ):
-            self._call(proposal.on_committed)
+    def committed(self, applied: int, ready: int) -> bool:
+        """Calls `on_committed` of the entries behind `applied`, up to one that must be applied.
+
+        Only while the term of the proposals lasts: then their entries are those of the log.
+
+        Returns:
+            Whether all up to `ready` may be applied later.
+        """
+        if self.told_index <= applied:
+            self.told_index, self._told_bytes, self._may_wait = applied, 0, True
+        waiting = self._waiting
+        while self._may_wait and self.told_index < ready:
+            place = self.told_index + 1 - waiting[0].index if waiting else -1
+            if not 0 <= place < len(waiting) or (tell := waiting[place].on_committed) is None:
+                return False
+            self.told_index += 1
+            self._told_bytes += waiting[place].size_bytes
+            self._may_wait = bool(self._call(tell))
+        is_little = ready - applied < PUT_OFF_COUNT_MAX and self._told_bytes < PUT_OFF_BYTES_MAX
+        return self._may_wait and is_little
 
     def applied(self, entries: Sequence[Any], results: Sequence[object]) -> None:
         """Answers those whose places in the log are decided."""
@@ -94,12 +112,13 @@ class Proposals:
         self.size_bytes -= proposal.size_bytes
         self._call(partial(proposal.callback, result, error))
 
-    def _call(self, callback: Callable[[], None]) -> None:
+    def _call(self, callback: Callable[[], object]) -> object:
         try:
-            callback()
+            return callback()
         except Exception as raised:
             logger.exception("the callback of a proposal raised")
             self._on_raised(raised)
+            return None
 
 
 class Barriers:

@@ -151,6 +151,7 @@ _HOT_HEADER = (
 
 _JSON_HEADER = msgspec.json.Decoder(_AnyHeader, strict=False)
 _PLAIN = (str, int)  # their text needs no rules
+_TEXTS = msgspec.json.Decoder(dict[str, str])
 _FIELDS = msgspec.json.Decoder(dict[str, Any] | None)
 
 
@@ -339,6 +340,10 @@ def _render(value: object) -> str:
 def _decode_ext(raw: msgspec.Raw | None) -> dict[str, str]:
     if raw is None:
         return {}
+    try:
+        return _TEXTS.decode(raw)  # as nearly all clients send them
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        pass
     try:
         fields = _FIELDS.decode(raw) or {}
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -23,7 +23,7 @@ from jepsen_tests.sim.broker_controls import (
     shows_halves,
 )
 from jepsen_tests.sim.host import Host
-from jepsen_tests.sim.mended_controls import MENDED
+from jepsen_tests.sim.mended_controls import MENDED, exchanged
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import (
     QUEUE,
@@ -172,6 +172,14 @@ class EarlyOffsets(RaftNode):
         offset, self._next_offset = self._next_offset, self._next_offset + 1
         result: Any = await super().submit(command)
         return offset, result[1]
+
+
+_answer_early = RaftNode.answer_early
+
+
+def _answer_what_is_written(self: RaftNode, applied: int, _ready: int) -> bool:
+    """Answers early up to the end of the log, not up to what is committed."""
+    return _answer_early(self, applied, self._log.last_index)
 
 
 def _no_checksum(_data: Any, _start: int = 0) -> int:
@@ -327,6 +335,11 @@ def _stock(settings: Settings) -> None:
 
 CONTROLS: dict[str, Control] = {
     "stock-pysyncobj": Control("K4: pysyncobj 0.3.17 as it comes, in place of ours", _stock),
+    "answers-uncommitted": Control(
+        "with a committed send, those behind it are answered too",
+        _around(exchanged((RaftNode, "answer_early", _answer_what_is_written))),
+        "broker",
+    ),
     "rule-a": Control("(a): a success reply moves nextIndex back", _engine(NextIndexGoesBack)),
     "rule-b": Control("(b): every append cuts the log", _engine(TruncatesOnEveryAppend)),
     "rule-c": Control("(c): commit index not clamped to what matches", _engine(CommitsUnmatched)),

@@ -104,15 +104,22 @@ class World:
             )
 
     def raft_config(self) -> RaftConfig:
-        """Returns the group's settings: the default ones, stretched with the heartbeat."""
-        beat = self.plan.heartbeat_ms
+        """Returns the group's settings: the default ones, stretched with the heartbeat.
+
+        Followers are spare on slow networks and disks, too: else few plans would have any.
+        """
+        plan = self.plan
+        beat = plan.heartbeat_ms
+        commit_ms = round(1000 * (2 * plan.delay_s + plan.jitter_s + 2 * plan.sync_s))
         return RaftConfig(
             heartbeat_ms=beat,
             election_timeout_min_ms=4 * beat,
             election_timeout_max_ms=8 * beat,
             check_quorum_ms=12 * beat,
-            append_bytes_max=self.plan.append_bytes_max,
-            proposal_timeout_ms=self.plan.proposal_timeout_ms,
+            spare_delay_ms=beat,
+            spare_patience_ms=max(5, commit_ms),
+            append_bytes_max=plan.append_bytes_max,
+            proposal_timeout_ms=plan.proposal_timeout_ms,
         )
 
     def leader_bound_s(self) -> float:

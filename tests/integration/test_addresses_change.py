@@ -4,9 +4,15 @@ import asyncio
 
 import pytest
 
-from broker.server import Broker
 from tests.integration.test_broker_group import bodies
-from tests.support.brokers import TestClient, config_for, have_lead, replica_entries, serving_leader
+from tests.support.brokers import (
+    SeenBroker,
+    TestClient,
+    config_for,
+    have_lead,
+    replica_entries,
+    serving_leader,
+)
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -16,7 +22,7 @@ async def start(directory, entries, *ids):
     """Starts replicas whose files all say the same."""
     brokers = {}
     for replica_id in ids or [entry["id"] for entry in entries]:
-        brokers[replica_id] = Broker(config_for(directory, replica_id, entries))
+        brokers[replica_id] = SeenBroker(config_for(directory, replica_id, entries))
         await brokers[replica_id].start()
     return brokers
 

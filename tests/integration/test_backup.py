@@ -8,12 +8,12 @@ import pytest
 
 from broker.backup.restoring import restore_replica
 from broker.backup.taking import BackupError, take_backup
-from broker.server import Broker
 from dledger.codes import RequestCode
 from dledger.message import decode_run
 from dledger.remoting.headers import UpdateConsumerOffsetHeader
 from dledger.remoting.members import decode_group_configuration
 from tests.support.brokers import (
+    SeenBroker,
     TestClient,
     config_for,
     replica_entries,
@@ -41,7 +41,7 @@ async def restored_group(directory, backup, count=3, **more):
     brokers = {}
     for config in configs:
         await asyncio.to_thread(restore_replica, backup, config, **more)
-        brokers[config.replica_id] = Broker(config)
+        brokers[config.replica_id] = SeenBroker(config)
     for broker in brokers.values():
         await broker.start()
     leader = await serving_leader(brokers)

@@ -9,10 +9,9 @@ from broker.disk import installing
 from broker.disk.installation import read_marker
 from broker.disk.joining import Joining, move_aside, write_joining
 from broker.group.replication import describe
-from broker.server import Broker
 from dledger.errors import ReplicaRemovedError, ReplicaReplacedError, StoreError
 from dledger.message import iter_stored
-from tests.support.brokers import TestClient, broker_group, have_lead, serving_leader
+from tests.support.brokers import SeenBroker, TestClient, broker_group, have_lead, serving_leader
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -65,7 +64,7 @@ async def check_equal(brokers):
 
 
 async def start(brokers, config):
-    brokers[config.replica_id] = broker = Broker(config)
+    brokers[config.replica_id] = broker = SeenBroker(config)
     await broker.start()
     return broker
 
@@ -80,7 +79,7 @@ async def refused_then_rebuilt(brokers, config):
     assert "dledger replica rebuild" in str(failure)
     await brokers.pop(name).stop()
     with pytest.raises(ReplicaRemovedError):  # at every start again
-        await Broker(config).start()
+        await SeenBroker(config).start()
     raft = (await serving_leader(brokers)).raft
     await raft.changes.remove(name)
     configuration = await raft.changes.add(
@@ -149,7 +148,7 @@ def test_a_crash_at_any_point_leaves_the_old_or_leads_to_the_new(tmp_path, step,
             await check_equal(brokers)
 
     async def start_dying(brokers, config):
-        broker = Broker(config)
+        broker = SeenBroker(config)
         await broker.start()
         installer, log, store = broker._parts.installer, broker.log, broker.store
         places = [

@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 
-from broker.server import Broker
 from dledger.codes import (
     EXT_DEDUPLICATED,
     EXT_PRODUCER_ID,
@@ -16,6 +15,7 @@ from dledger.codes import (
 from dledger.message import iter_stored
 from dledger.remoting.headers import ConsumerSendBackHeader, RecallMessageHeader
 from tests.support.brokers import (
+    SeenBroker,
     TestClient,
     broker_group,
     config_for,
@@ -157,7 +157,7 @@ async def test_timers_survive_a_restart(tmp_path):
     (entry,) = replica_entries(1)
     config = config_for(tmp_path, entry["id"], [entry])
     for round_number in range(2):
-        broker = Broker(config)
+        broker = SeenBroker(config)
         await broker.start()
         client = TestClient(entry["address"])
         await until(lambda broker=broker: broker.raft.is_serving, "the broker serves")

@@ -16,7 +16,7 @@ from broker.config import BrokerConfig
 from broker.server import Broker
 from dledger.errors import DiskFailureError
 from store.files import OsFileSystem
-from tests.support.brokers import TestClient, config_for, replica_entries
+from tests.support.brokers import SeenBroker, TestClient, config_for, replica_entries
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -40,7 +40,7 @@ def config(directory: Path) -> BrokerConfig:
 
 
 async def serving(settings: BrokerConfig, **parts: object) -> tuple[Broker, TestClient]:
-    broker = Broker(settings, **parts)  # type: ignore[arg-type]
+    broker = SeenBroker(settings, **parts)  # type: ignore[arg-type]
     await broker.start()
     await until(lambda: broker.raft.is_serving, "it serves")
     return broker, TestClient(broker.address)

@@ -4,12 +4,17 @@ import asyncio
 
 import pytest
 
-from broker.server import Broker
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import iter_stored
 from dledger.remoting.bodies import decode_kv_table, decode_topic_route
 from nameserver.server import NameserverConfig, NameserverServer
-from tests.support.brokers import TestClient, broker_group, serving_leader, single_broker
+from tests.support.brokers import (
+    SeenBroker,
+    TestClient,
+    broker_group,
+    serving_leader,
+    single_broker,
+)
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
@@ -211,7 +216,7 @@ async def test_a_killed_replica_catches_up_after_its_restart(tmp_path):
         await crash(brokers, victim)
         for number in range(1, 50):
             assert (await client.send("t", b"%d" % number)).code == 0
-        again = Broker(victim.config)
+        again = SeenBroker(victim.config)
         await again.start()
         brokers[victim.config.replica_id] = again
         await until(lambda: again.raft.applied_index == leader.raft.applied_index, "it catches up")
@@ -236,7 +241,7 @@ async def test_directories_from_before_groups_could_change_are_opened(tmp_path):
             (config.data_directory / "log" / "members").unlink()
         brokers.clear()
         for config in configs:
-            brokers[config.replica_id] = Broker(config)
+            brokers[config.replica_id] = SeenBroker(config)
             await brokers[config.replica_id].start()
         leader = await serving_leader(brokers)
         assert leader.raft.configuration.voters == tuple(c.replica_id for c in configs)

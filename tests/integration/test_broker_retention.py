@@ -5,13 +5,18 @@ import time
 
 import pytest
 
-from broker.server import Broker
 from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.message import iter_stored
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import decode_consume_stats
 from store.state.clean_mark import CleanMark, write_mark
-from tests.support.brokers import TestClient, broker_group, serving_leader, single_broker
+from tests.support.brokers import (
+    SeenBroker,
+    TestClient,
+    broker_group,
+    serving_leader,
+    single_broker,
+)
 from tests.support.metrics import scrape
 from tests.support.waiting import until
 
@@ -132,7 +137,7 @@ def test_a_restart_and_an_unclean_stop_of_the_machine(tmp_path):
             config = broker.config
             digest, applied = broker.store.digest(), broker.store.applied_index
         # In order: nothing has changed.
-        broker = Broker(config)
+        broker = SeenBroker(config)
         await broker.start()
         assert broker.store.applied_index >= applied
         low = broker.log.first_index
@@ -142,7 +147,7 @@ def test_a_restart_and_an_unclean_stop_of_the_machine(tmp_path):
         # As after a loss of power: the state is discarded, the snapshot takes its place.
         mark = config.data_directory / "state" / "state.mark"
         write_mark(mark, CleanMark("another boot", clean=False))
-        broker = Broker(config)
+        broker = SeenBroker(config)
         await broker.start()
         assert broker.store.applied_index > 0
         await until(lambda: broker.raft.is_serving, "it serves after the replay")

@@ -6,13 +6,12 @@ import socket
 
 import pytest
 
-from broker.server import Broker
 from dledger import Message
 from dledger.addresses import join_address
 from dledger.codes import RequestCode
 from dledger.message import parse_offset_message_id
 from nameserver.server import NameserverConfig, NameserverServer
-from tests.support.brokers import TestClient, config_for
+from tests.support.brokers import SeenBroker, TestClient, config_for
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.waiting import until
@@ -47,7 +46,7 @@ def test_a_group_and_its_clients_need_no_ipv4_address(tmp_path):
             config = config_for(
                 tmp_path, entry["id"], entries, listen_host="[::1]", nameservers=[nameserver]
             )
-            broker = brokers[entry["id"]] = Broker(config)
+            broker = brokers[entry["id"]] = SeenBroker(config)
             await broker.start()
         cluster = Cluster(brokers, nameserver)
         leader = await cluster.leader()

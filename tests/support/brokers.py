@@ -45,6 +45,20 @@ GROUP_RAFT = {
 }
 
 
+class SeenBroker(Broker):
+    """Shows a test what it shows a client: a leader's state with all that was answered."""
+
+    @property
+    def raft(self):
+        super().raft.apply_answered()
+        return super().raft
+
+    @property
+    def store(self):
+        super().raft.apply_answered()
+        return super().store
+
+
 def config_for(directory, replica_id, replicas, *, timing=None, **changes):
     values = {
         # A follower that gives up a busy leader cannot tell what has become of the request.
@@ -75,7 +89,7 @@ def replica_entries(count):
 async def single_broker(directory, ready_topic="TBW102", *, clock=None, **changes):
     """One replica that serves, and a client of it."""
     (entry,) = replica_entries(1)
-    broker = Broker(config_for(directory, entry["id"], [entry], **changes), clock=clock)
+    broker = SeenBroker(config_for(directory, entry["id"], [entry], **changes), clock=clock)
     await broker.start()
     pushed = []
     client = TestClient(entry["address"], pushed)
@@ -97,7 +111,7 @@ async def broker_group(directory, count=3, *, clock=None, **changes):
     brokers = {}
     for entry in entries:
         config = config_for(directory, entry["id"], entries, **{"raft": GROUP_RAFT, **changes})
-        broker = Broker(config, clock=clock)
+        broker = SeenBroker(config, clock=clock)
         await broker.start()
         brokers[entry["id"]] = broker
     try:

@@ -121,6 +121,9 @@ class Raft:
         self.propose(command, done)
         return await future
 
+    def apply_answered(self):
+        """Nothing is answered early."""
+
     async def apply_barrier(self):
         """There are no followers."""
 

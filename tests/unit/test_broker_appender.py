@@ -47,7 +47,7 @@ class FakeRaft:
         self.bodies: list[bytes] = []
         self.decisions: list[Callable[[object, DLedgerError | None], None]] = []
         self.refusal: DLedgerError | None = None
-        self.commits: list[Callable[[], None]] = []
+        self.commits: list[Callable[[], bool]] = []
 
     def add_listener(self, listener: Any) -> None:
         self.listener = listener
@@ -64,7 +64,7 @@ class FakeRaft:
         self,
         command: Any,
         callback: Callable[[object, DLedgerError | None], None],
-        on_committed: Callable[[], None],
+        on_committed: Callable[[], bool],
     ) -> None:
         if self.refusal is not None:
             raise self.refusal
@@ -75,8 +75,8 @@ class FakeRaft:
         self.decisions.append(callback)
         self.commits.append(on_committed)
 
-    def commit(self) -> None:
-        self.commits[-len(self.decisions)]()
+    def commit(self) -> bool:
+        return self.commits[-len(self.decisions)]()
 
     def decide(self, result: object = MessagesApplied(), error: DLedgerError | None = None) -> None:
         self.decisions.pop(0)(result, error)
@@ -201,7 +201,6 @@ def test_who_only_wants_his_places_gets_them_before_the_apply() -> None:
         await turn()
         bench.raft.commit()
         assert (list(bench.answers), left) == (["early"], ["early"])
-        bench.raft.commit()  # the apply is tried again
         bench.raft.decide(MessagesApplied((OTHER.topic_id,)))
         assert bench.answers["early"][::2] == (0, None)
         assert bench.answers["reads the state"][::2] == (2, None)
@@ -220,9 +219,25 @@ def test_a_repetition_of_what_was_answered_and_not_applied_is_not_stored_again()
         bench.raft.commit()
         assert bench.append("again", sequence=1), "taken for a new one"
         bench.raft.decide()
-        assert list(bench.answers) == ["first"]
+        assert bench.answers["again"] == bench.answers["first"]
 
     assert len(scripted(script).raft.bodies) == 1
+
+
+@pytest.mark.parametrize("reason", ["", "awaited", "reads the state", "gone"])
+def test_applying_may_wait_only_if_all_are_answered_and_no_consumer_waits(reason: str) -> None:
+    async def script(bench: Bench) -> None:
+        bench.raft.serve(1)
+        bench.appender.is_awaited = lambda *queue: (reason, queue) == ("awaited", (2, 3))
+        bench.append("plain", leave=lambda: None)
+        leave = None if reason == "reads the state" else lambda: None
+        bench.append("other", topic=OTHER, queue_id=3, leave=leave)
+        if reason == "gone":
+            del bench.store.topics[OTHER.topic_id]
+        await turn()
+        assert bench.raft.commit() is (not reason)
+
+    scripted(script)
 
 
 def test_offsets_go_on_from_the_store_and_count_what_is_under_way() -> None:

@@ -104,7 +104,7 @@ def test_what_is_sent_until_it_is_known_is_stored_once_and_in_order(
 
         def settled() -> bool:
             lasts = {log.last_index for log in group.logs.values()}
-            return {store.applied_index for store in cluster.stores.values()} == lasts
+            return len(lasts | {store.applied_index for store in cluster.stores.values()}) == 1
 
         await group.wait(settled)
         assert len({store.digest() for store in cluster.stores.values()}) == 1

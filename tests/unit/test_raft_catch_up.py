@@ -31,6 +31,8 @@ async def lagging(group: RaftGroup) -> str:
         await group.put(b"%d" % number)
     for replica in group.ids:
         if replica != victim:
+            machine = group.machines[replica]
+            await group.wait(lambda machine=machine: machine.applied_index == leader.applied_index)
             group.snapshots[replica].take(keep=5)
             assert group.logs[replica].first_index > 40
     return victim

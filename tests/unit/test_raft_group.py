@@ -485,7 +485,8 @@ def test_state_ahead_of_the_log_is_refused() -> None:
 def test_a_tick_that_only_puts_the_next_one_off_leaves_the_timer_alone() -> None:
     async def main() -> None:
         # Nothing but heartbeats and elections is waited for.
-        group = RaftGroup(3, config=RaftConfig(commit_notice_ms=1000, apply_delay_ms=1000))
+        config = RaftConfig(commit_notice_ms=1000, apply_delay_ms=1000, spare_delay_ms=0)
+        group = RaftGroup(3, config=config)
         await group.start()
         leader = await group.serving_leader()
         counts = {"tick": 0, "timer": 0}
@@ -517,7 +518,7 @@ def test_a_tick_that_only_puts_the_next_one_off_leaves_the_timer_alone() -> None
 
 def test_a_commit_is_told_by_the_next_entry_or_a_little_later() -> None:
     async def main() -> None:
-        group = RaftGroup(3, delay_s=0.0005)
+        group = RaftGroup(3, delay_s=0.0005, config=RaftConfig(spare_delay_ms=0))
         await group.start()
         leader = await group.serving_leader()
         await group.put(b"first")

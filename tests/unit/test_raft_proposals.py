@@ -132,8 +132,9 @@ def test_who_knows_the_result_hears_of_the_commit_before_the_apply() -> None:
         assert heard == []
         group.network.heal()
         propose("behind it")
-        await group.wait(lambda: len(heard) > 1)
-        assert [name for name, _ in heard] == ["uncertain applied", "behind it applied"]
+        await group.wait(lambda: len(heard) > 2)
+        names = [name for name, _ in heard]
+        assert names == ["uncertain committed", "uncertain applied", "behind it applied"]
         await group.stop()
 
     run_virtual(main())

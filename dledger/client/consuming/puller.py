@@ -93,7 +93,7 @@ class Puller:
         # Only over the connection that commits take: elsewhere a newer one might overtake it.
         known = committed()
         if known is not None and address == self._session.known_leader(queue.broker_name):
-            header.sys_flag |= PullFlag.COMMIT_OFFSET
+            header.sys_flag |= int(PullFlag.COMMIT_OFFSET)
             header.commit_offset = known
         ext = to_ext(header)
         if has_unfinished:

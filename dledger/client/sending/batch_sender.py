@@ -137,6 +137,7 @@ class BatchSender:
         self._attempts: dict[Attempt, Ended] = {}  # without a task, the oldest first
         self._looks = False  # whether a timer runs, one for all of them
         self._turns = Turns()
+        self.answer_s: dict[str, float] = {}  # how long each group's last answer took
         self.requests = 0
         self.retries = 0
         self.hindrance = ""  # why the last attempt failed, until one succeeds
@@ -342,6 +343,7 @@ class BatchSender:
         now = asyncio.get_running_loop().time()
         self._session.note_answer(queue.broker_name, address, response)
         self._isolation.note(queue.broker_name, now - began, now)
+        self.answer_s[queue.broker_name] = now - began
 
     def _may_be_refused_again(self, batch: list[Pending]) -> bool:
         """Counts a refusal; whether a batch may go on to where it may be refused once more."""

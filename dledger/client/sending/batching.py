@@ -3,7 +3,8 @@
 Every message queue has a *lane* with at most one request under way. What is sent meanwhile
 gathers and leaves as one batch when the lane is free; so batches grow with the load by themselves,
 a lone message never waits, and the order within a queue survives retries. Messages without a key
-or queue of their own wait per topic and are spread over free lanes by whole batches.
+or queue of their own wait per topic and are spread over free lanes by whole batches; in a steady
+stream they wait for the answer to the last batch, too (`is_stream`).
 
 Layout of a message in a batch body (big endian):
 
@@ -35,6 +36,9 @@ _LENGTH = struct.Struct(">h")
 _FIXED_BYTES = _HEAD.size + _LENGTH.size
 _is_alone = operator.attrgetter("alone")
 _keys = operator.attrgetter("keys")
+_STREAM_COUNT_MIN = 2
+_STREAM_BYTES_MAX = 32 * 1024
+_STREAM_ANSWER_MAX_S = 0.02
 _KEY_MARK = "UNIQ_KEY\x01"
 _KEY_BYTES = len(f"{_KEY_MARK}{'0' * 32}\x02")  # of the property; all keys are of one length
 
@@ -245,6 +249,24 @@ def put_back(waiting: deque[Pending], batch: list[Pending]) -> None:
 def total_messages(items: Sequence[Pending]) -> int:
     """Returns the number of messages in these items; a user-made batch counts as its messages."""
     return len(items) + sum([len(item.keys) - 1 for item in items if item.keys])
+
+
+def is_stream(batch: list[Pending], answer_s: float) -> bool:
+    """Returns whether what comes behind a batch should gather until that is answered.
+
+    Small requests cost the replicas the same whatever is in them, and many at once only wait for
+    one another there. Not so behind a lone message, which shows that little comes; nor if answers
+    take long, as over a distance.
+
+    Args:
+        batch: Of the common line.
+        answer_s: How long the group's last answer took.
+    """
+    return (
+        len(batch) >= _STREAM_COUNT_MIN
+        and answer_s <= _STREAM_ANSWER_MAX_S
+        and sum([len(item.body) for item in batch]) <= _STREAM_BYTES_MAX
+    )
 
 
 def share_count(waiting: int, idle_lanes: int, *, count_min: int, count_max: int) -> int:

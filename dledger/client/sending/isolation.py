@@ -43,4 +43,6 @@ class Isolation:
 
 def isolation_s(took_s: float) -> float:
     """Returns for how long a group that took that long is left alone; 0: not at all."""
-    return next((wait_s for least_s, wait_s in _WAITS_S if took_s >= least_s), 0.0)
+    if took_s < _WAITS_S[-1][0]:
+        return 0.0
+    return next(wait_s for least_s, wait_s in _WAITS_S if took_s >= least_s)

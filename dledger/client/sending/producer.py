@@ -13,6 +13,7 @@ import asyncio
 import atexit
 import datetime
 import logging
+import math
 import weakref
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -37,6 +38,7 @@ from dledger.client.sending.batching import (
     Lane,
     Pending,
     allow_time,
+    is_stream,
     share_count,
     take_batch,
     total_messages,
@@ -145,6 +147,7 @@ class AsyncProducer(AsyncLifetime):
         self._topics: dict[str, TopicLines] = {}
         self._turn = 0  # which queue a topic begins with; drawn by `start`
         self._dirty: dict[str, None] = {}  # in the order of their first message
+        self._held_back: dict[str, None] = {}  # topics whose common line has found no lane
         self._overflow: deque[tuple[TopicLines, Pending, Target, str | None]] = deque()
         self._in_flight = 0
         self._in_flight_bytes = 0
@@ -481,10 +484,12 @@ class AsyncProducer(AsyncLifetime):
             await self._room.wait()
 
     def flush(self) -> None:
-        """Has what was sent so far leave now, not at the end of the loop's turn."""
-        if self._dirty:
-            self._flush()
-            self._session.remoting.flush()
+        """Has what was sent so far leave now, without waiting for more to join it."""
+        self._dirty |= self._held_back
+        self._held_back.clear()
+        for name in self._dirty:
+            self._topics[name].streams.clear()
+        self._flush()
 
     async def wait_idle(self) -> None:
         """Waits until every message accepted so far and meanwhile has its result."""
@@ -584,6 +589,8 @@ class AsyncProducer(AsyncLifetime):
         dirty, self._dirty = self._dirty, {}
         for name in dirty:
             self._dispatch(self._topics[name])
+        if dirty:
+            self._session.remoting.flush()
 
     def _dispatch(self, topic: TopicLines) -> None:
         """Gives every idle lane of the topic what it may send now."""
@@ -605,6 +612,7 @@ class AsyncProducer(AsyncLifetime):
             useful = -(-topic.waiting // count_min)
             lanes = topic.free_lanes(useful, self._sender.is_quick, self._session.has_leader)
             if not lanes:
+                self._held_back[topic.name] = None
                 return
             share = share_count(
                 topic.waiting,
@@ -614,6 +622,8 @@ class AsyncProducer(AsyncLifetime):
             )
             topic.turn_taken(lanes[0])
             batch = topic.take_batch(count_max=share, bytes_max=config.batch_bytes_max)
+            if is_stream(batch, self._sender.answer_s.get(lanes[0].queue.broker_name, math.inf)):
+                topic.streams.add(lanes[0])
             self._start(topic, lanes[0], batch)
 
     async def _resolve(self, topic: TopicLines) -> None:
@@ -660,6 +670,8 @@ class AsyncProducer(AsyncLifetime):
         allow_time(batch, stored_at, self._now(), self.config.send_timeout_s)
 
         def ended(found: Attempt | Outcome | None) -> None:
+            if lane in topic.streams:  # after the callers that this wakes: they often send again
+                self._running_loop.call_soon(self._go_on_behind, topic, lane)
             if isinstance(found, Outcome):
                 self._settle(topic, lane, found)
                 return
@@ -668,6 +680,12 @@ class AsyncProducer(AsyncLifetime):
 
         if not self._sender.begin(lane.queue, batch, ended):
             ended(None)
+
+    def _go_on_behind(self, topic: TopicLines, lane: Lane) -> None:
+        """Sends what has gathered behind a first attempt; nothing waits for further ones."""
+        topic.streams.discard(lane)
+        if topic.line:
+            self._dispatch(topic)
 
     async def _run(
         self, topic: TopicLines, lane: Lane, batch: list[Pending], attempt: Attempt | None

@@ -35,6 +35,7 @@ class TopicLines:
         self._publish = PublishList(name)
         self._publish_lanes: list[Lane] = []
         self._ready: dict[MessageQueue, Lane] = {}  # idle lanes that have messages of their own
+        self.streams: set[Lane] = set()  # the common line sends their groups no more for now
         self._turn = RoundRobin(turn)
         self._stored_at = 0.0
 
@@ -185,7 +186,9 @@ class TopicLines:
     def free_lanes(self, count_max: int, *conditions: Callable[[str], bool]) -> list[Lane]:
         """Returns so many idle lanes in their turn, of the groups that are fittest.
 
-        It looks at no more lanes than it has to: a topic may have ten thousand.
+        It looks at no more lanes than it has to: a topic may have ten thousand. Groups with one of
+        `streams` are left out, unless there is nothing to gather: more waits than for one lane, or
+        something that travels alone.
 
         Args:
             count_max: Fewer if there are fewer.
@@ -193,11 +196,16 @@ class TopicLines:
                 out.
         """
         names = self._publish.broker_names
-        for condition in conditions:
+        for condition in conditions if len(names) > 1 else ():
             fit = tuple([name for name in names if condition(name)])
             if fit:
                 names = fit
                 break
+        if self.streams and count_max == 1 and not self.line[0].alone:
+            awaited = {lane.queue.broker_name for lane in self.streams}
+            names = tuple([name for name in names if name not in awaited])
+            if not names:
+                return []
         lanes = self._publish_lanes
         is_any = len(names) == len(self._publish.broker_names)
         idle = (

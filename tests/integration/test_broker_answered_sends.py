@@ -1,0 +1,85 @@
+"""Whoever was answered finds his messages, though the leader may apply them later."""
+
+import asyncio
+
+import pytest
+
+from dledger.codes import RequestCode
+from dledger.message import iter_stored
+from tests.support.brokers import FAST_RAFT, single_broker
+from tests.support.metrics import scrape
+from tests.support.popping import Popper
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+NEVER_BY_ITSELF = {**FAST_RAFT, "apply_delay_ms": 3_600_000}
+NUMBERED = {"producer_id": "00000000000000aa", "sequence": 0}
+WAYS = pytest.mark.parametrize("fields", [{}, NUMBERED], ids=["short way", "long way"])
+
+
+def run(tmp_path, scenario):
+    async def main():
+        async with single_broker(tmp_path, raft=NEVER_BY_ITSELF, metrics_port=0) as (broker, asker):
+            await asker.create_topic("t", queues=2)
+            await asker.pull("t")  # the group is made now, and by no later entry
+            await scenario(broker, asker)
+
+    asyncio.run(main())
+
+
+async def send_unapplied(broker, client, **fields):
+    """Returns how many messages it took until one was answered and not applied."""
+    for count in range(1, 20):  # an entry of the broker's own has all before it applied
+        numbered = {**fields, "sequence": count} if fields else {}
+        assert (await client.send("t", b"x", **numbered)).code == 0
+        store = broker._parts.store  # as it is
+        if store.queue_bounds(store.topic("t").topic_id, 0)[1] < count:
+            return count
+    raise AssertionError("every send was applied at once")
+
+
+@WAYS
+def test_the_next_request_sees_it(tmp_path, fields):
+    async def scenario(broker, client):
+        count = await send_unapplied(broker, client, **fields)
+        assert len(list(iter_stored((await client.pull("t")).body))) == count
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("path", "name"),
+    [
+        ("/metrics", "dledger_consumer_lag_messages"),
+        ("/metrics/rocketmq", "rocketmq_consumer_lag_messages"),
+    ],
+)
+def test_metrics_see_it(tmp_path, path, name):
+    async def scenario(broker, client):
+        place = {"consumerGroup": "g", "topic": "t", "queueId": 0, "commitOffset": 0}
+        assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, place)).code == 0
+        count = await send_unapplied(broker, client)
+        found = await scrape(broker.metrics_port, path)
+        assert sum(value for (each, _), value in found.items() if each == name) == count
+
+    run(tmp_path, scenario)
+
+
+@WAYS
+@pytest.mark.parametrize("kind", ["pull", "pop", "pop of any queue"])
+def test_a_consumer_that_waits_gets_it_at_once(tmp_path, fields, kind):
+    async def scenario(broker, client):
+        parts, queue = broker._parts, (broker.store.topic("t").topic_id, 0)
+        if kind == "pull":
+            asking, polls = client.pull("t", wait_ms=20_000), parts.context.long_polls
+        else:
+            asking = Popper(client, "t").ask(queue_id=0 if kind == "pop" else -1, poll_ms=20_000)
+            polls = parts.popping.pops
+        waiting = asyncio.create_task(asking)
+        await until(lambda: polls.has_waiting(*queue), "the consumer waits")
+        assert (await client.send("t", b"awaited", **fields)).code == 0
+        assert parts.store.queue_bounds(*queue)[1] == 1
+        assert [message.body for message in iter_stored((await waiting).body)] == [b"awaited"]
+
+    run(tmp_path, scenario)
