@@ -23,7 +23,7 @@ from jepsen_tests.sim.broker_controls import (
     shows_halves,
 )
 from jepsen_tests.sim.host import Host
-from jepsen_tests.sim.mended_controls import MENDED, exchanged
+from jepsen_tests.sim.mended_controls import MENDED, aimed, exchanged
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import (
     QUEUE,
@@ -344,7 +344,11 @@ CONTROLS: dict[str, Control] = {
     "rule-b": Control("(b): every append cuts the log", _engine(TruncatesOnEveryAppend)),
     "rule-c": Control("(c): commit index not clamped to what matches", _engine(CommitsUnmatched)),
     "rule-d": Control("(d): after a mismatch one index a heartbeat", _engine(GoesBackOneByOne)),
-    "rule-e": Control("(e): replies of earlier terms count", _engine(BelievesOldReplies)),
+    "rule-e": Control(
+        "(e): replies of earlier terms count",
+        _engine(BelievesOldReplies),
+        aim=aimed(weights={"return": 1.0}, replicas=5, heartbeat_ms=75, seconds=15.0),
+    ),
     "rule-f": Control("(f): a snapshot piece moves the commit index", _engine(CommitsWithPieces)),
     "confirm-unsynced": Control(
         "followers confirm what is only written", _engine(ConfirmsBeforeDurable)

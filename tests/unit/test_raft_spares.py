@@ -109,11 +109,12 @@ def test_large_entries_go_to_all_at_once():
     run_virtual(main())
 
 
-def test_a_leader_hears_in_time_that_the_disks_of_all_followers_are_nearly_full():
+def test_a_leader_hears_in_time_that_the_disks_of_all_followers_are_nearly_full(monkeypatch):
     async def main():
         group, leader, _ = await busy_group(spare_delay_ms=1000)
         followers = [name for name in group.ids if name != leader.replica_id]
         for name in followers:
+            monkeypatch.setattr(group.logs[name], "reserve", lambda _size: None)  # it still fits
             group.logs[name].full = True
         await leader.submit(b"\x10")
         await asyncio.sleep(0.001)
