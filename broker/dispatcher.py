@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from broker.access.guard import Guard
 from broker.context import FATAL_ERRORS
-from broker.group.forwarding import Forwarder
+from broker.group.forwarding import SENDS, Forwarder
 from broker.routes import Handle, HandleAsync, Place, Route
 from broker.tasks import Tasks
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, RequestCode, ResponseCode
@@ -23,11 +23,6 @@ from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
-
-# They know of the messages under way, and so need not see them applied.
-_SENDS = frozenset(
-    {RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE}
-)
 
 
 class Dispatcher:
@@ -71,7 +66,7 @@ class Dispatcher:
             except DLedgerError as error:
                 connection.reply_error(command, error)
                 return
-        if command.code not in _SENDS:
+        if command.code not in SENDS:  # these know of the messages under way
             self._apply_answered()
         if route.place is Place.LEADER and not self._is_serving():
             self.redirect(connection, command)

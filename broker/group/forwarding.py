@@ -67,7 +67,7 @@ _MESSAGE_FIELDS = {
     RequestCode.SEND_MESSAGE: ("properties", "batch"),
     RequestCode.SEND_MESSAGE_V2: ("i", "m"),
 }
-_SENDS = (
+SENDS = (
     RequestCode.SEND_MESSAGE,
     RequestCode.SEND_MESSAGE_V2,
     RequestCode.SEND_BATCH_MESSAGE,
@@ -258,7 +258,7 @@ class Forwarder:
         ext: dict[str, object] = {**command.ext, EXT_FORWARDED: "1", **on_behalf_of(command)}
         if command.language != LANGUAGE:
             ext[EXT_LANGUAGE] = command.language
-        if command.code in _SENDS:
+        if command.code in SENDS:
             ext[EXT_BORN_HOST] = f"{connection.peer_host}:{connection.peer_port}"
         try:
             if command.is_oneway:
