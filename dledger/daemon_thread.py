@@ -1,8 +1,8 @@
 """The threads that clients start, also where gevent or eventlet has replaced `threading`.
 
-Under gevent they are threads of the operating system all the same: an event loop in a green thread
-would hold up the whole program, and a green thread that the loop starts would never get its turn.
-Under eventlet they are green, the loop's too (`dledger/client/sync/green_loop.py`).
+There they are green, the loop's too (`dledger/client/sync/green_loop.py`). Only what is started
+outside gevent's main thread, in its pool say, is a thread of the operating system all the same:
+nothing runs the hub there for long, so a green one would never get its turn.
 """
 
 from __future__ import annotations
@@ -33,16 +33,29 @@ def has_eventlet() -> bool:
     return eventlet is not None and bool(eventlet.is_monkey_patched("thread"))
 
 
-def without_gevent(module: str, name: str) -> Any:
-    """Returns a function of the standard library as it is where gevent has not replaced it."""
-    if has_gevent():
+def is_outside_hub() -> bool:
+    """Whether gevent has replaced the threads, and this is not the system's thread of its hub."""
+    if not has_gevent():
+        return False
+    here = sys.modules["gevent.monkey"].get_original("_thread", "get_ident")()
+    return bool(here != import_module("gevent.hub").MAIN_THREAD_IDENT)
+
+
+def is_green() -> bool:
+    """Whether threads that are started here are green."""
+    return has_eventlet() or (has_gevent() and not is_outside_hub())
+
+
+def for_this_thread(module: str, name: str) -> Any:
+    """Returns a function of the standard library: outside gevent's hub, not its replacement."""
+    if is_outside_hub():
         return sys.modules["gevent.monkey"].get_original(module, name)
     return getattr(import_module(module), name)
 
 
 async def in_thread(work: Callable[[], T], name: str) -> T:
-    """Does what `asyncio.to_thread` does, whose threads would be green under gevent."""
-    if not has_gevent():
+    """Does what `asyncio.to_thread` does, whose threads would be green outside gevent's hub."""
+    if not is_outside_hub():
         return await asyncio.to_thread(work)
     context, outcome = contextvars.copy_context(), Future[T]()
     outcome.set_running_or_notify_cancel()
@@ -62,7 +75,7 @@ class DaemonThread:
 
     def __init__(self, target: Callable[[], None], name: str) -> None:
         """Starts nothing."""
-        self._identify = threading.get_ident if has_eventlet() else threading.get_native_id
+        self._identify: Callable[[], int] = threading.get_native_id
         self._target = target
         self._name = name
         self._runs = False
@@ -81,8 +94,10 @@ class DaemonThread:
     def start(self) -> None:
         """Starts it, once."""
         self._runs = True
-        if has_gevent():
-            without_gevent("_thread", "start_new_thread")(self._run_and_end_hub, ())
+        if is_green():
+            self._identify = threading.get_ident
+        if is_outside_hub():
+            for_this_thread("_thread", "start_new_thread")(self._run_and_end_hub, ())
         else:
             self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
             self._thread.start()

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from dledger import forks
 from dledger.addresses import numeric_address, plain_host, split_address
 from dledger.clock import Clock, SystemClock
-from dledger.daemon_thread import DaemonThread, without_gevent
+from dledger.daemon_thread import DaemonThread, for_this_thread
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
@@ -179,7 +179,7 @@ def system_addresses(host: str) -> list[str]:
         OSError: The host has no address, or no DNS server answers.
     """
     try:
-        found = without_gevent("socket", "getaddrinfo")(host, None, type=socket.SOCK_STREAM)
+        found = for_this_thread("socket", "getaddrinfo")(host, None, type=socket.SOCK_STREAM)
     except UnicodeError as error:  # a part of the name is empty or too long
         raise socket.gaierror(socket.EAI_NONAME, f"no name of a host: {error}") from error
     return list(dict.fromkeys(_with_zone(place) for *_, place in found))

@@ -102,6 +102,7 @@ def cluster():
 def shop(cluster, tmp_path):
     with contextlib.closing(Shop(cluster, tmp_path)) as shop:
         yield shop
+    cluster.restart()  # what a test that failed has left down
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "eventlet"])

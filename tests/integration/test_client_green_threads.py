@@ -102,6 +102,87 @@ with Producer("web", nameserver=nameserver):
     assert stored(cluster, f"loops-{library}") == 30
 
 
+def test_nobody_is_lost_at_a_lock_that_the_clients_threads_take_too(cluster, library):
+    """Such as those of logging. Each thread here has to wait for the client, hundreds of times."""
+    program = """
+import contextlib, logging
+
+logging.basicConfig(level="INFO", filename=os.devnull)
+say = logging.getLogger("shop").info
+
+@contextlib.contextmanager
+def hook(sending):
+    for _ in range(10):
+        say("on the loop")
+    yield
+
+def work():
+    for _ in range(500):
+        future = producer.submit(Message(topic, b"x"))
+        future.add_done_callback(lambda _: [say("called back") for _ in range(10)])
+        for _ in range(20):
+            say("at work")
+        time.sleep(0.0001)
+
+with Producer("web", nameserver=nameserver, hooks=[hook]) as producer:
+    jobs = [threading.Thread(target=work, daemon=True) for _ in range(3)]
+    for job in jobs:
+        job.start()
+    for job in jobs:
+        job.join(40)
+    if any(job.is_alive() for job in jobs):
+        os._exit(1)
+"""
+    run_program(cluster, f"locks-{library}", program, first=PATCHES[library])
+    assert stored(cluster, f"locks-{library}") == 1500
+
+
+def test_clients_go_between_gevents_hub_and_its_threads_of_the_system(cluster):
+    program = """
+import gevent
+
+pool, called = gevent.get_hub().threadpool, []
+by_name = nameserver.replace("127.0.0.1", "localhost")
+for start, use in [(pool.apply, gevent.spawn), (lambda start: start(), pool.spawn)]:
+    producer = Producer("web", nameserver=by_name)
+    start(producer.start)
+    use(producer.send, Message(topic, b"x")).get()
+    use(lambda: producer.submit(Message(topic, b"x")).add_done_callback(called.append)).get()
+    use(producer.close).get()
+tell(len(called))
+"""
+    assert run_program(cluster, "pools", program, first=PATCHES["gevent"]) == [[2]]
+    assert stored(cluster, "pools") == 4
+
+
+def test_a_handler_that_gevent_has_installed_stays(cluster):
+    program = """
+import gevent
+
+heard = threading.Event()
+gevent.signal_handler(signal.SIGINT, heard.set)
+with Producer("web", nameserver=nameserver) as producer:
+    producer.send(Message(topic, b"x"))
+    signal.raise_signal(signal.SIGINT)
+    tell(heard.wait(60))
+"""
+    assert run_program(cluster, "handler", program, first=PATCHES["gevent"]) == [[True]]
+
+
+def test_descriptors_beyond_those_of_select(cluster, library):
+    program = """
+import resource
+
+resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
+while os.dup(1) < 1024:
+    pass
+with Producer("web", nameserver=nameserver) as producer:
+    producer.send(Message(topic, b"x"))
+"""
+    run_program(cluster, f"many-{library}", program, first=PATCHES[library])
+    assert stored(cluster, f"many-{library}") == 1
+
+
 def test_names_are_looked_up_again_and_again_and_leave_nothing_open(library):
     program = """
 from dledger.daemon_thread import in_thread
@@ -174,8 +255,10 @@ tell("ended")
     assert told == [["handled"], ["ended"]]
 
 
-def test_ctrl_c_within_a_green_loop_reaches_the_program_and_costs_no_message(cluster):
+def test_ctrl_c_within_a_green_loop_reaches_the_program_and_costs_no_message(cluster, library):
     program = """
+if "gevent" in sys.modules:  # which would print it as well
+    sys.modules["gevent"].get_hub().NOT_ERROR += (KeyboardInterrupt,)
 try:
     with Producer("web", nameserver=nameserver) as producer:
         for _ in range(300):
@@ -185,8 +268,8 @@ try:
 except KeyboardInterrupt:
     tell("interrupted")
 """
-    told = run_program(cluster, "interrupted", program, first=PATCHES["eventlet"])
-    assert (told, stored(cluster, "interrupted")) == ([["interrupted"]], 300)
+    told = run_program(cluster, f"interrupted-{library}", program, first=PATCHES[library])
+    assert (told, stored(cluster, f"interrupted-{library}")) == ([["interrupted"]], 300)
 
 
 def test_tls(cluster, library):
@@ -198,11 +281,13 @@ with Producer("web", nameserver=nameserver, tls=TlsConfig(verify=False)) as prod
     assert stored(cluster, f"tls-{library}") == 1
 
 
-@pytest.mark.parametrize("hub", ["epolls", "asyncio"])
-def test_a_cluster_for_tests_runs_among_eventlets_threads(monkeypatch, hub):
+@pytest.mark.parametrize(
+    ("library", "hub"), [("eventlet", "epolls"), ("eventlet", "asyncio"), ("gevent", "")]
+)
+def test_a_cluster_for_tests_runs_among_green_threads(monkeypatch, library, hub):
     monkeypatch.setenv("EVENTLET_HUB", hub)
     program = """
 with LocalCluster(replicas=1) as cluster, Producer("web", nameserver=cluster.nameserver) as web:
     tell(web.send(Message("t", b"x")).queue_offset)
 """
-    assert run_alone(program, first=PATCHES["eventlet"]) == [[0]]
+    assert run_alone(program, first=PATCHES[library]) == [[0]]

@@ -13,7 +13,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from dledger import forks
 from dledger.client.sync.green_loop import green_loop
 from dledger.client.sync.threads import Gate
-from dledger.daemon_thread import DaemonThread, has_eventlet
+from dledger.daemon_thread import DaemonThread, is_green
 from dledger.errors import ClientClosedError, LocalProtocolError
 from dledger.lifetime import HERE, Lifetime
 
@@ -256,7 +256,7 @@ class BackgroundLoop:
 
     def _main(self, ready: Gate) -> None:
         HERE.ends_tasks_last = True
-        loop = green_loop() if has_eventlet() else self._make()
+        loop = green_loop() if is_green() else self._make()
         self._loop = loop
         loop.call_soon(ready.open)
         try:

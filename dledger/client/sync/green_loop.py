@@ -1,7 +1,7 @@
-"""An event loop in one of eventlet's green threads.
+"""An event loop in a green thread of gevent or eventlet.
 
-eventlet's locks, among them those of logging, lose whoever waits for them in another thread of the
-system. So there a client has no such thread: its loop waits in eventlet's hub, like all others.
+Their locks, among them those of logging, lose a waiter when two threads of the system take them.
+So there a client has no such thread: its loop waits in the hub, like all others.
 """
 
 from __future__ import annotations
@@ -20,6 +20,10 @@ from importlib import import_module
 from types import FrameType
 from typing import Any
 
+from dledger.daemon_thread import has_eventlet
+
+_SIGACTION_BYTES = 512  # more than `struct sigaction` has anywhere
+
 
 def green_loop() -> asyncio.AbstractEventLoop:
     """Returns a loop for the green thread that asks; the others do not notice that it runs."""
@@ -29,25 +33,55 @@ def green_loop() -> asyncio.AbstractEventLoop:
     return asyncio.SelectorEventLoop(_Selector())
 
 
-class _Selector(selectors.SelectSelector):
+class _Selector(selectors.BaseSelector):
     """Lets other green threads run while it waits."""
 
     def __init__(self) -> None:
-        super().__init__()
-        self._select = import_module("eventlet.green.select").select
+        self._inner: Any
+        if has_eventlet():
+            self._inner = selectors.SelectSelector()
+            self._inner._select = import_module("eventlet.green.select").select
+        else:
+            self._inner = import_module("gevent.selectors").GeventSelector()
         self._pid = os.getpid()
 
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+    def register(self, fileobj: Any, events: int, data: Any = None) -> Any:
+        """Watches a socket."""
+        return self._inner.register(fileobj, events, data)
+
+    def unregister(self, fileobj: Any) -> Any:
+        """Watches it no more."""
+        return self._inner.unregister(fileobj)
+
+    def get_map(self) -> Any:
+        """Returns what is watched."""
+        return self._inner.get_map()
+
+    def close(self) -> None:
+        """Watches nothing any more."""
+        self._inner.close()
+
+    def select(self, timeout: float | None = None) -> Any:
         """Waits for sockets; for ever in a child, which inherits green threads and connections."""
-        ready = super().select(timeout)
+        ready = self._inner.select(timeout)
         while os.getpid() != self._pid:
-            import_module("eventlet.hubs").get_hub().switch()
+            self.close()
+            import_module("eventlet.hubs" if has_eventlet() else "gevent").get_hub().switch()
         for number in (signal.SIGINT, signal.SIGTERM):
             handler = signal.getsignal(number)
             if callable(handler) and not isinstance(handler, _Elsewhere):
                 with contextlib.suppress(ValueError):  # not the main thread: no handler runs here
-                    signal.signal(number, _Elsewhere(handler))
+                    _replace_handler(number, _Elsewhere(handler))
         return ready
+
+
+def _replace_handler(number: int, handler: _Elsewhere) -> None:
+    """Replaces Python's handler alone: the system may call another, such as one of gevent's."""
+    ctypes = import_module("ctypes")
+    sigaction, action = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(_SIGACTION_BYTES)
+    sigaction(number, None, action)
+    signal.signal(number, handler)
+    sigaction(number, action, None)
 
 
 class _Elsewhere:
@@ -59,7 +93,12 @@ class _Elsewhere:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         is_switching = any(at.f_globals is globals() for at, _ in traceback.walk_stack(frame))
         if is_switching or import_module("greenlet").getcurrent() in _aside:
-            import_module("eventlet").spawn_n(self._handler, number, frame)
+            spawn = (
+                import_module("eventlet").spawn_n
+                if has_eventlet()
+                else import_module("gevent").spawn
+            )
+            spawn(self._handler, number, frame)
         else:
             self._handler(number, frame)
 
