@@ -117,11 +117,12 @@ def routes_of(
 
 @functools.cache  # looking for them takes longer than the rest of a broker's start
 def answering(type_: type) -> list[Answering]:
-    """Returns a processor's answering methods."""
+    """Returns a processor's answering methods; one that overrides such a method is one, too."""
     found = []
     for name, method in inspect.getmembers_static(type_, inspect.isfunction):
-        if hasattr(method, _MARK):
-            codes, place, needs = getattr(method, _MARK)
+        marks = (getattr(vars(base).get(name), _MARK, None) for base in type_.__mro__)
+        if (mark := next(filter(None, marks), None)) is not None:
+            codes, place, needs = mark
             is_coroutine = inspect.iscoroutinefunction(method)
             found.append(Answering(name, codes, place, needs, is_coroutine, method.__doc__ or ""))
     return found

@@ -132,7 +132,7 @@ CONTROLS: Sequence[Control] = (
         "lock table that grants every request",
         "W2-GROUP",
         ("D4",),
-        time_s=8,
+        time_s=20,
     ),
     Control(
         "K15-locks",

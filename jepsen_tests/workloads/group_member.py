@@ -24,7 +24,9 @@ from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short
 _TAKE_S = 0.1
 _STAY_S = (4.0, 9.0)
 _AWAY_S = (0.2, 2.0)
-_WORK_S = 0.0005
+_QUICK_S = 0.015  # an ordered member is quick for so long, then slow with one message
+_SLOW_S = 0.05
+_LAST_WORK_S = 0.5  # longer than the next owner waits of its own accord
 
 Handle = Callable[[ReceivedMessage, Value], bool]
 """Gets a message; returns whether it is done with. If not, it must have called `nack`."""
@@ -110,6 +112,7 @@ class Member:
         self._consume_from = consume_from
         self._handle_message = handle
         self._lives = 0
+        self._slow_at = 0.0
         self._windows: dict[MessageQueue, ProcessQueue] = {}
 
     async def run(self, settled: asyncio.Event | None, drained: asyncio.Event) -> None:
@@ -170,10 +173,20 @@ class Member:
         """Does with a message what an application does."""
         value = self.note_delivered(name, delivery)
         if self._ordered:
-            await asyncio.sleep(_WORK_S)  # so that two at a time can be seen
+            await self._work_on(delivery)
         done = self._handle_message(delivery.message, value)
         self.note_done(name, delivery, value, is_done=done)
         consumer.reader.deliveries.finish(delivery)
+
+    async def _work_on(self, delivery: Delivery) -> None:
+        """Has a message in hand most of the time, so that two owners at once can be seen."""
+        loop = asyncio.get_running_loop()
+        is_slow = loop.time() >= self._slow_at
+        await asyncio.sleep(_SLOW_S if is_slow else 0)
+        if delivery.window.dropped:  # the queue moves: nothing but its lock keeps the order
+            await asyncio.sleep(_LAST_WORK_S)
+        if is_slow:
+            self._slow_at = loop.time() + _QUICK_S
 
     def note_delivered(self, name: str, delivery: Delivery) -> Value:
         """Writes down that a message came; returns its value."""

@@ -6,7 +6,9 @@ from collections import Counter, defaultdict
 import pytest
 
 from dledger import Message
+from dledger.client.consuming import ordering
 from dledger.codes import RequestCode
+from dledger.errors import RequestTimeoutError
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import LockBatchBody, decode_locked_queues, encode_lock_batch
 from tests.support.brokers import TestClient, single_broker
@@ -207,6 +209,43 @@ def test_who_loses_the_lock_stops(tmp_path):
             assert bodies == [b"0", b"1"]
             await consumer.close()
             assert await locked(client, "stranger", 0) == [0], "closing gives the lock back"
+            await client.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("lost", [1, 1000], ids=["repeated", "never answered"])
+def test_an_unlock_that_arrives_late_does_not_free_what_was_locked_again(
+    tmp_path, monkeypatch, lost
+):
+    queues = [MessageQueue("t", "broker-a", number) for number in (0, 1)]
+    late = []
+
+    async def run():
+        async with cluster(tmp_path, count=1) as group, group.producer() as producer:
+            await group.create_topic("t", queues=2)
+            client, session = TestClient((await group.leader()).address), producer.session
+            await session.route("t")
+            locks = ordering.QueueLocks(session, "g", valid_s=30, now_s=lambda: 1.0)
+            assert await locks.lock(queues) == set(queues)
+            ask = session.ask_leader
+
+            async def ask_in_vain(name, address, code, ext, body, **more):
+                if len(late) >= lost:
+                    return await ask(name, address, code, ext, body, **more)
+                late.append(body)
+                raise RequestTimeoutError("still on its way")
+
+            with monkeypatch.context() as patch:
+                patch.setattr(session, "ask_leader", ask_in_vain)
+                patch.setattr(ordering, "_UNLOCK_S", 0.5)
+                await locks.unlock(queues[:1])
+            assert await locks.lock(queues) == set(queues)
+            assert (await client.call(RequestCode.UNLOCK_BATCH_MQ, None, late[0])).code == 0
+            assert await locked(client, "stranger", 0, 1) == []
+            assert await locks.lock(queues) == set(queues), "both are renewed"
+            await locks.unlock(queues)
+            assert await locked(client, "stranger", 0, 1) == [0, 1]
             await client.close()
 
     asyncio.run(run())

@@ -435,10 +435,12 @@ class ClientSession:
         body: bytes = b"",
         *,
         timeout_s: float | None = None,
+        on_doubt: Callable[[], object] | None = None,
     ) -> Command:
         """Asks a group's leader, following it through a fail-over, until it answers.
 
         For requests that may be made twice without harm: attempts of unknown outcome are repeated.
+        `on_doubt` is called for each of those: it may take effect even after this has returned.
 
         Raises:
             BrokerResponseError: The leader refused; `code` and `remark` say why.
@@ -475,6 +477,8 @@ class ClientSession:
                 failures += 1
                 verdict = judge(error)
                 step, is_doubtful = verdict.step, is_doubtful or not verdict.definite
+                if on_doubt is not None and not verdict.definite:
+                    on_doubt()
                 # A serving leader's "system error" is final, unless it says that leadership was
                 # lost on the way: then the next leader is worth asking.
                 final = step in (Step.ELSEWHERE, Step.GIVE_UP) or (

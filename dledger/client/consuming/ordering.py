@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
 
@@ -41,7 +41,11 @@ D = TypeVar("D", bound=Handed)
 
 
 class QueueLocks:
-    """One member's locks. `is_held` from any thread, the rest on the loop."""
+    """One member's locks. `is_held` from any thread, the rest on the loop.
+
+    An attempt to unlock that got no answer may arrive at any later time, and free a queue that the
+    member has locked again. So it locks such a queue under a new name, which that attempt misses.
+    """
 
     def __init__(
         self,
@@ -64,6 +68,8 @@ class QueueLocks:
         self._valid_s = valid_s
         self._now_s = now_s
         self._until: dict[MessageQueue, float] = {}
+        self._in_doubt: set[MessageQueue] = set()  # such an attempt may be on its way
+        self._renamed: Counter[MessageQueue] = Counter()
         # By broker group: a renewal that is under way must not come after the unlocking.
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -89,23 +95,34 @@ class QueueLocks:
         return set().union(*granted)
 
     async def _lock(self, name: str, wanted: list[MessageQueue]) -> set[MessageQueue]:
+        held: set[MessageQueue] = set()
         async with self._turns[name]:
-            # From before it was asked: the broker reckons from when it answered, or later.
-            asked_s = self._now_s()
             try:
-                response = await self._session.call_leader(
-                    name, RequestCode.LOCK_BATCH_MQ, None, self._body(wanted)
-                )
-                held = set(decode_locked_queues(response.body)).intersection(wanted)
+                for owner, queues in _grouped(
+                    self._in_doubt.intersection(wanted), self._owner
+                ).items():
+                    await self._give_back(name, owner, queues)  # or it would stand in our own way
+                    self._in_doubt.difference_update(queues)
+                    self._renamed.update(queues)
+                for owner, queues in _grouped(wanted, self._owner).items():
+                    held |= await self._take(name, owner, queues)
             except DLedgerError as error:
                 logger.info("queues not locked broker=%s error=%s", name, error)
-                return set()
-            for queue in wanted:
-                if queue in held:
-                    self._until[queue] = asked_s + self._valid_s
-                else:
-                    self._until.pop(queue, None)
-            return held
+        return held
+
+    async def _take(self, name: str, owner: str, wanted: list[MessageQueue]) -> set[MessageQueue]:
+        # From before it was asked: the broker reckons from when it answered, or later.
+        asked_s = self._now_s()
+        response = await self._session.call_leader(
+            name, RequestCode.LOCK_BATCH_MQ, None, self._body(owner, wanted)
+        )
+        held = set(decode_locked_queues(response.body)).intersection(wanted)
+        for queue in wanted:
+            if queue in held:
+                self._until[queue] = asked_s + self._valid_s
+            else:
+                self._until.pop(queue, None)
+        return held
 
     async def unlock(self, queues: Iterable[MessageQueue]) -> None:
         """Gives locks back; where that fails they expire by themselves."""
@@ -121,21 +138,29 @@ class QueueLocks:
             for queue in given_up:
                 self._until.pop(queue, None)
             try:
-                await self._session.call_leader(
-                    name,
-                    RequestCode.UNLOCK_BATCH_MQ,
-                    None,
-                    self._body(given_up),
-                    timeout_s=_UNLOCK_S,
-                )
+                for owner, queues in _grouped(given_up, self._owner).items():
+                    await self._give_back(name, owner, queues)
             except DLedgerError as error:
                 logger.info("queues not unlocked broker=%s error=%s", name, error)
 
-    def _body(self, queues: list[MessageQueue]) -> bytes:
+    async def _give_back(self, name: str, owner: str, queues: list[MessageQueue]) -> None:
+        await self._session.call_leader(
+            name,
+            RequestCode.UNLOCK_BATCH_MQ,
+            None,
+            self._body(owner, queues),
+            timeout_s=_UNLOCK_S,
+            on_doubt=lambda: self._in_doubt.update(queues),
+        )
+
+    def _owner(self, queue: MessageQueue) -> str:
+        """Returns the name under which a queue is locked."""
+        client_id, number = self._session.client_id, self._renamed[queue]
+        return f"{client_id}#{number}" if number else client_id
+
+    def _body(self, owner: str, queues: list[MessageQueue]) -> bytes:
         return encode_lock_batch(
-            LockBatchBody(
-                consumer_group=self._group, client_id=self._session.client_id, queues=queues
-            )
+            LockBatchBody(consumer_group=self._group, client_id=owner, queues=queues)
         )
 
 
@@ -259,7 +284,13 @@ class LockKeeper:
 
 
 def _by_broker(queues: Iterable[MessageQueue]) -> dict[str, list[MessageQueue]]:
+    return _grouped(queues, lambda queue: queue.broker_name)
+
+
+def _grouped(
+    queues: Iterable[MessageQueue], key: Callable[[MessageQueue], str]
+) -> dict[str, list[MessageQueue]]:
     groups: dict[str, list[MessageQueue]] = {}
     for queue in sorted(queues):
-        groups.setdefault(queue.broker_name, []).append(queue)
+        groups.setdefault(key(queue), []).append(queue)
     return groups
