@@ -67,11 +67,18 @@ def test_whom_the_answer_wakes_joins_those_that_have_waited():
     ("first", "second"),
     [
         ([SMALL], [SMALL]),
-        ([Message("t", bytes(2000))] * 20, [SMALL]),
+        ([Message("t", bytes(2000))] * 140, [SMALL]),
+        ([SMALL] * 257, [SMALL]),
         ([SMALL] * 2, [Message("t", bytes(5000))]),
         ([SMALL] * 2, [SMALL] * 501),
     ],
-    ids=["behind a lone one", "behind a large batch", "one that travels alone", "a burst"],
+    ids=[
+        "behind a lone one",
+        "behind a large batch",
+        "behind many",
+        "one that travels alone",
+        "a burst",
+    ],
 )
 def test_nothing_waits_where_nothing_is_gained(first, second):
     async def scenario(_cluster, producer):

@@ -37,7 +37,8 @@ _FIXED_BYTES = _HEAD.size + _LENGTH.size
 _is_alone = operator.attrgetter("alone")
 _keys = operator.attrgetter("keys")
 _STREAM_COUNT_MIN = 2
-_STREAM_BYTES_MAX = 32 * 1024
+_STREAM_COUNT_MAX = 256
+_STREAM_BYTES_MAX = 256 * 1024
 _STREAM_ANSWER_MAX_S = 0.02
 _KEY_MARK = "UNIQ_KEY\x01"
 _KEY_BYTES = len(f"{_KEY_MARK}{'0' * 32}\x02")  # of the property; all keys are of one length
@@ -256,14 +257,15 @@ def is_stream(batch: list[Pending], answer_s: float) -> bool:
 
     Small requests cost the replicas the same whatever is in them, and many at once only wait for
     one another there. Not so behind a lone message, which shows that little comes; nor if answers
-    take long, as over a distance.
+    take long, as over a distance; nor behind a large batch, which one process can make while
+    another stores the last.
 
     Args:
         batch: Of the common line.
         answer_s: How long the group's last answer took.
     """
     return (
-        len(batch) >= _STREAM_COUNT_MIN
+        _STREAM_COUNT_MIN <= len(batch) <= _STREAM_COUNT_MAX
         and answer_s <= _STREAM_ANSWER_MAX_S
         and sum([len(item.body) for item in batch]) <= _STREAM_BYTES_MAX
     )
