@@ -123,26 +123,29 @@ class Lookups:
             known = self._answers.get(host)
             if known is not None and self._clock.monotonic() - known.at < FRESH_S:
                 return known.addresses, None
-            asked = self._under_way.get(host)
+            asked, needs_thread = self._under_way.get(host), False
             if asked is None:
                 asked = self._under_way[host] = Future()
                 asked.set_running_or_notify_cancel()
                 self._queue.append(host)
-                self._find_thread()
+                needs_thread = self._thread_count < THREADS_MAX
+                self._thread_count += needs_thread
+        if needs_thread:
+            self._start_thread()
         return () if known is None else known.addresses, asked
 
-    def _find_thread(self) -> None:
-        if self._thread_count >= THREADS_MAX:
-            return
-        self._thread_count += 1
+    def _start_thread(self) -> None:
+        """Not under the lock: green threads switch here, and the lock may be older than they."""
         try:
             DaemonThread(self._work, "look-up").start()
         except RuntimeError as error:  # the system has none left
-            self._thread_count -= 1
-            if not self._thread_count:
-                self._under_way.pop(self._queue.pop()).set_exception(
-                    OSError(errno.EAGAIN, f"no thread to look a name up: {error}")
-                )
+            failed = []
+            with self._lock:
+                self._thread_count -= 1
+                while self._queue and not self._thread_count:
+                    failed.append(self._under_way.pop(self._queue.pop()))
+            for asked in failed:
+                asked.set_exception(OSError(errno.EAGAIN, f"no thread to look a name up: {error}"))
 
     def _work(self) -> None:
         while True:

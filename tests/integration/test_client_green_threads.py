@@ -236,6 +236,31 @@ with Producer("web", nameserver=nameserver) as producer:
     assert stored(cluster, f"fork-{library}") == 400
 
 
+def test_a_child_that_is_patched_after_its_parent_has_started_a_producer(cluster, library):
+    """As under `gunicorn --preload`: locks made until then stop all green threads."""
+    program = f"""
+import warnings
+
+def serve():
+    warnings.simplefilter("ignore")
+    exec({PATCHES[library]!r})
+    jobs = [threading.Thread(target=producer.send, args=[Message(topic, b"x")]) for _ in range(9)]
+    for job in jobs:
+        job.start()
+    for job in jobs:
+        job.join()
+    producer.close()
+
+with Producer("web", nameserver=nameserver.replace("127.0.0.1", "localhost")) as producer:
+    producer.send(Message(topic, b"x"))
+    time.sleep(1.1)  # the name has to be looked up again
+    warnings.simplefilter("ignore", DeprecationWarning)  # of a fork among threads
+    wait([fork(lambda: (signal.alarm(60), serve()))])
+"""
+    run_program(cluster, f"late-{library}", program)
+    assert stored(cluster, f"late-{library}") == 10
+
+
 def test_sigterm_ends_an_application(cluster, library):
     program = """
 app = Application()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import os
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -323,8 +324,16 @@ class SyncFront(Lifetime, Generic[C]):
         self._loop = BackgroundLoop(name)
         self._inner = inner
         self._again = again
-        self._changing = threading.RLock()  # a signal's handler may close, too
+        self._locks: dict[int, threading.RLock] = {}  # by process
         self._is_closed = False
+
+    @property
+    def _changing(self) -> threading.RLock:
+        """Is held while it starts anew or closes; a signal's handler may close, too.
+
+        A child makes its own when it needs it: gevent may replace locks only after the fork.
+        """
+        return self._locks.setdefault(os.getpid(), threading.RLock())
 
     def __repr__(self) -> str:
         text = repr(self._inner)
@@ -362,7 +371,6 @@ class SyncFront(Lifetime, Generic[C]):
 
     def forked(self) -> None:
         """Prepares the client for its use in a child that was forked."""
-        self._changing = threading.RLock()  # another thread may have held it
         was_running = self._loop.is_running
         self._loop.forked()
         if was_running and self._again is not None:
