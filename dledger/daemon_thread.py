@@ -104,7 +104,7 @@ class DaemonThread:
 
     def join(self, timeout_s: float | None = None) -> None:
         """Waits until it has ended."""
-        if self._thread is not None:
+        if self._thread is not None and not is_outside_hub():
             self._thread.join(timeout_s)
             return
         began = time.monotonic()
