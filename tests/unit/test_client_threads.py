@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from dledger.client.sync.threads import Busy, Gate, Room
+from dledger.client.sync.threads import Busy, Gate, Line, Room
 from dledger.daemon_thread import DaemonThread
 
 
@@ -71,3 +71,15 @@ def test_a_thread_knows_itself():
     thread.start()
     thread.join()
     assert (seen, thread.is_here, thread.is_alive()) == ([(True, True)], False, False)
+
+
+def test_a_put_that_a_signal_interrupts_holds_up_nothing_that_its_handler_puts(monkeypatch):
+    line, taken = Line(), []
+    taker = threading.Thread(target=lambda: taken.extend(iter(line.take, None)), daemon=True)
+    taker.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(line, "_wake_one", lambda: None)
+        line.put("interrupted")
+    line.put(None)
+    taker.join(60)
+    assert (taken, taker.is_alive()) == (["interrupted"], False)

@@ -97,10 +97,9 @@ class QueueLocks:
     async def _lock(self, name: str, wanted: list[MessageQueue]) -> set[MessageQueue]:
         held: set[MessageQueue] = set()
         async with self._turns[name]:
+            doubted = self._in_doubt.intersection(wanted)
             try:
-                for owner, queues in _grouped(
-                    self._in_doubt.intersection(wanted), self._owner
-                ).items():
+                for owner, queues in _grouped(doubted, self._owner).items():
                     await self._give_back(name, owner, queues)  # or it would stand in our own way
                     self._in_doubt.difference_update(queues)
                     self._renamed.update(queues)

@@ -6,11 +6,10 @@ import concurrent.futures
 import functools
 import logging
 import threading
-from collections import deque
 from collections.abc import Callable
 
 from dledger.client.results import SendResult
-from dledger.client.sync.threads import Gate, Room
+from dledger.client.sync.threads import Gate, Line
 from dledger.daemon_thread import DaemonThread, has_gevent
 
 logger = logging.getLogger(__name__)
@@ -24,8 +23,7 @@ class Callbacks:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._calls: deque[_Call] = deque()
-        self._count = Room(0)  # of those; no queue of the library suits every kind of thread
+        self._calls = Line[_Call]()
         self._thread: DaemonThread | None = None
         self._lock = threading.RLock()  # a signal's handler may stop what is being stopped
 
@@ -35,13 +33,13 @@ class Callbacks:
             if self._thread is None:
                 self._thread = DaemonThread(self._run, self._name)
                 self._thread.start()
-        self._put(function)
+        self._calls.put(function)
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Waits until all calls so far have been made; not within one of them."""
         if self._thread is not None and not self._thread.is_here:
             done = Gate()
-            self._put(done.open)
+            self._calls.put(done.open)
             done.wait(timeout_s)
 
     def stop(self) -> None:
@@ -49,20 +47,12 @@ class Callbacks:
         with self._lock:
             thread, self._thread = self._thread, None
         if thread is not None:
-            self._put(None)
+            self._calls.put(None)
             if not thread.is_here:
                 thread.join()
 
-    def _put(self, function: _Call) -> None:
-        self._calls.append(function)
-        self._count.give_back()
-
-    def _take(self) -> _Call:
-        self._count.take()
-        return self._calls.popleft()
-
     def _run(self) -> None:
-        while (function := self._take()) is not None:
+        while (function := self._calls.take()) is not None:
             try:
                 function()
             except Exception:

@@ -11,9 +11,13 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import deque
+from collections.abc import Iterable
 from importlib import import_module
+from typing import Generic, TypeVar
 
 from dledger.daemon_thread import has_gevent
+
+T = TypeVar("T")
 
 
 class Gate:
@@ -66,41 +70,35 @@ class _Bell:
             self._watcher.stop()
 
 
-class Room:
-    """Counts places: whoever wants one while there is none waits. Any thread."""
+class Line(Generic[T]):
+    """A queue for threads of any kind, which none of the library's is. Any thread."""
 
-    def __init__(self, places: int) -> None:
-        """All are free."""
-        self._free: deque[None] = deque((None,) * places)
+    def __init__(self, items: Iterable[T] = ()) -> None:
+        """Holds these."""
+        self._items = deque(items)
         self._gates: deque[Gate] = deque()
 
-    def take_nowait(self) -> bool:
-        """Takes a place if one is free."""
-        try:
-            self._free.pop()
-        except IndexError:
-            return False
-        return True
-
-    def take(self) -> None:
-        """Takes a place, waiting for it."""
-        while not self.take_nowait():
+    def take(self) -> T:
+        """Takes the first item, waiting for it."""
+        while True:
+            with contextlib.suppress(IndexError):
+                return self._items.popleft()
             gate = Gate()
             self._gates.append(gate)
             try:
-                if self._free:  # it was given back before our gate was there to be seen
+                if self._items:  # it came before our gate was there to be seen
                     self._wake_one()
                 gate.wait()
-            except BaseException:  # Ctrl-C: the place that was meant for us is for another
+            except BaseException:  # Ctrl-C: the item that was meant for us is for another
                 try:
                     self._gates.remove(gate)
                 except ValueError:
                     self._wake_one()
                 raise
 
-    def give_back(self) -> None:
-        """Gives a place back."""
-        self._free.append(None)
+    def put(self, item: T) -> None:
+        """Adds an item."""
+        self._items.append(item)
         if self._gates:
             self._wake_one()
 
@@ -110,6 +108,26 @@ class Room:
         except IndexError:
             return
         gate.open()
+
+
+class Room(Line[None]):
+    """Counts places: whoever takes one while there is none waits. Any thread."""
+
+    def __init__(self, places: int) -> None:
+        """All are free."""
+        super().__init__((None,) * places)
+
+    def take_nowait(self) -> bool:
+        """Takes a place if one is free."""
+        try:
+            self._items.pop()
+        except IndexError:
+            return False
+        return True
+
+    def give_back(self) -> None:
+        """Gives a place back."""
+        self.put(None)
 
 
 class Busy:
