@@ -37,23 +37,23 @@ def app(cluster):
         task_acks_late=True,
         broker_transport_options={"visibility_timeout": 3},
     )
-    seen = {}
+    seen = {}  # tasks are not shared: this may be set up again in the same process
 
-    @app.task(name="add")
+    @app.task(name="add", shared=False)
     def add(a, b):
         return a + b
 
-    @app.task(name="now")
+    @app.task(name="now", shared=False)
     def now():
         return time.time()
 
-    @app.task(name="count", bind=True)
+    @app.task(name="count", bind=True, shared=False)
     def count(self, seconds=0):
         seen[self.request.id] = seen.get(self.request.id, 0) + 1
         time.sleep(seconds)
         return seen[self.request.id]
 
-    @app.task(name="refuse", bind=True)
+    @app.task(name="refuse", bind=True, shared=False)
     def refuse(self, again):
         count = seen[self.request.id] = seen.get(self.request.id, 0) + 1
         if count < 3:
