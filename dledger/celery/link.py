@@ -238,9 +238,14 @@ class Links:
     """The links of this process."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._locks: dict[int, threading.Lock] = {}  # by process
         self._links: dict[Cluster, Link] = {}
         self._pid = os.getpid()
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """Is made at its first use: gevent may replace locks only after this module is imported."""
+        return self._locks.setdefault(self._pid, threading.Lock())
 
     def take(self, cluster: Cluster) -> Link:
         """Returns a share in the link to a cluster, which is started if there is none."""

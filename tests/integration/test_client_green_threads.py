@@ -261,6 +261,25 @@ with Producer("web", nameserver=nameserver.replace("127.0.0.1", "localhost")) as
     assert stored(cluster, f"late-{library}") == 10
 
 
+def test_celerys_transport_that_was_imported_before_the_patch(cluster, library):
+    program = """
+from dledger.celery.link import LINKS
+from dledger.celery.options import Cluster
+
+signal.alarm(60)
+links, named = [], Cluster((nameserver,), None, None, None)
+jobs = [threading.Thread(target=lambda: links.append(LINKS.take(named))) for _ in range(5)]
+for job in jobs:
+    job.start()
+for job in jobs:
+    job.join()
+tell(len(links), len(set(links)))
+"""
+    early = "import warnings, dledger.celery.link\nwarnings.simplefilter('ignore')\n"
+    told = run_program(cluster, f"early-{library}", program, first=early + PATCHES[library])
+    assert told == [[5, 1]]
+
+
 def test_sigterm_ends_an_application(cluster, library):
     program = """
 app = Application()
