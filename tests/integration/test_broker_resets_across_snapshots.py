@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from broker.disk.installing import Installer
 from dledger.codes import RequestCode, ResponseCode
 from store.state.rows import OFFSET_RESETS
 from tests.integration.test_broker_catch_up import SMALL, check_equal, fill, start
@@ -41,6 +42,19 @@ async def follow(client, leader, offset):
     await until(lambda: not leader.store.rows.scan(OFFSET_RESETS, b""), "followed")
 
 
+@pytest.fixture
+def may_install(monkeypatch):
+    """Snapshots that have arrived wait for this event."""
+    event, install = asyncio.Event(), Installer._install
+
+    async def install_later(*arguments):
+        await event.wait()
+        return await install(*arguments)
+
+    monkeypatch.setattr(Installer, "_install", install_later)
+    return event
+
+
 @pytest.mark.parametrize(
     ("known", "missed", "committed", "expected"),
     [
@@ -50,7 +64,7 @@ async def follow(client, leader, offset):
     ],
 )
 async def test_the_next_leader_knows_the_resets_of_its_snapshot(
-    tmp_path, known, missed, committed, expected
+    tmp_path, may_install, known, missed, committed, expected
 ):
     """A follower knows one reset, is away during another, gets a snapshot, and leads."""
 
@@ -63,10 +77,11 @@ async def test_the_next_leader_knows_the_resets_of_its_snapshot(
         await commit(client, 20)
         if known is not None:
             await reset(client, known)
-        await check_equal(brokers)
-        config = next(broker for broker in brokers.values() if broker is not leader).config
-        last = leader.log.last_index
-        await brokers.pop(config.replica_id).stop()
+        follower = next(broker for broker in brokers.values() if broker is not leader)
+        # With an entry left to apply at its next start, it would have the leader answer pulls.
+        await until(lambda: follower.store.applied_index == leader.log.last_index, "applied")
+        config, last = follower.config, leader.log.last_index
+        await brokers.pop(config.replica_id).crash()
         if known is not None:
             await follow(client, leader, known)
         if missed is not None:
@@ -83,6 +98,8 @@ async def test_the_next_leader_knows_the_resets_of_its_snapshot(
         own = TestClient(broker.address)
         # It looks at what it knows of resets, and keeps it.
         waiting = asyncio.create_task(own.pull("u", 20, group="other", wait_ms=60_000))
+        await until(lambda: len(broker._parts.context.long_polls) == 1, "the pull is parked")
+        may_install.set()
         await check_equal(brokers)
         assert broker.log.first_index > 1
         answer = await asyncio.wait_for(waiting, 20)  # and does not wait for the next message
