@@ -36,14 +36,10 @@ class UsageError(CommandError):
 
 
 class PortTakenError(CommandError):
-    """A port that a process of the cluster needs is in use."""
+    """A port that a process of the cluster needs cannot be had."""
 
-    def __init__(self, address: str, what: str, *, is_planned: bool = False) -> None:
-        advice = "stop that process"
-        if not is_planned:
-            advice += " or choose other ports with --port-base"
-        port = address.rpartition(":")[2]
-        super().__init__(f"port {port} ({what}) is in use by another process; {advice}")
+    def __init__(self, address: str, what: str, why: str) -> None:
+        super().__init__(f"port {address.rpartition(':')[2]} ({what}) {why}")
         self.address = address
 
 

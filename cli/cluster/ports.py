@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 from cli.cluster.layout import HOST, LocalLayout
 from cli.errors import CommandError, PortTakenError
+
+_OUTGOING_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def check_ports(layout: LocalLayout, names: Collection[str], *, is_planned: bool) -> None:
@@ -57,7 +61,34 @@ def check_port_free(address: str, what: str, *, is_planned: bool = False) -> Non
         try:
             probe_socket.bind((host, int(port)))
         except OSError as error:
-            raise PortTakenError(address, what, is_planned=is_planned) from error
+            why = _explain(error, int(port))
+            if not is_planned:
+                why += ", or choose other ports with --port-base"
+            raise PortTakenError(address, what, why) from error
+
+
+def _explain(error: OSError, port: int) -> str:
+    """Returns why a port cannot be bound, and what to do about it."""
+    if error.errno == errno.EACCES:
+        return "is not permitted to this user; run as one who may use it"
+    if error.errno != errno.EADDRINUSE:
+        return f"cannot be used: {error.strerror}; check the network of this machine"
+    outgoing = _outgoing_ports()
+    if port not in outgoing:
+        return "is in use by another process; stop that process"
+    return (
+        "is in use by another process or by a connection: outgoing connections take ports from "
+        f"{outgoing[0]} to {outgoing[-1]} and keep them for a minute after they end; try again then"
+    )
+
+
+def _outgoing_ports() -> range:
+    """Returns the ports that Linux gives to outgoing connections; none on other systems."""
+    try:
+        first, last = map(int, _OUTGOING_PORTS.read_text().split())
+    except OSError:
+        return range(0)
+    return range(first, last + 1)
 
 
 def is_port_free(port: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import os
@@ -119,6 +120,25 @@ def test_taken_port_is_named_and_nothing_is_started(
         with pytest.raises(PortTakenError):
             check_port_free(f"127.0.0.1:{base + 1}", "x")
     assert not (tmp_path / "data" / "cluster.json").exists()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Linux says which ports connections take")
+def test_a_port_that_a_closed_connection_keeps_is_explained() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with socket.create_connection(listener.getsockname()) as outgoing:
+            port = outgoing.getsockname()[1]
+        listener.accept()[0].close()
+    with pytest.raises(PortTakenError, match=r"or by a connection: .* try again then, or choose"):
+        check_port_free(f"127.0.0.1:{port}", "x")
+
+
+def test_a_port_that_needs_root_is_not_said_to_be_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    monkeypatch.setattr(socket.socket, "bind", refuse)
+    with pytest.raises(PortTakenError, match=r"port 80 \(x\) is not permitted to this user"):
+        check_port_free("127.0.0.1:80", "x")
 
 
 def test_second_start_at_the_same_time_is_refused(tmp_path: Path) -> None:
