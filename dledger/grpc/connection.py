@@ -36,6 +36,7 @@ from dledger.grpc.frames import (
     without_padding,
 )
 from dledger.grpc.hpack import NO_TABLE, TABLE_BYTES, Field, HeaderDecoder
+from dledger.half_close import half_close
 
 if TYPE_CHECKING:
     from dledger.grpc.framing import MessageDecoder
@@ -218,7 +219,7 @@ class Connection(asyncio.Protocol, Generic[S]):
         if not transport.can_write_eof():
             transport.close()
         else:
-            transport.write_eof()
+            half_close(transport)
             if self._is_write_paused:
                 transport.resume_reading()
         self._loop.call_later(_CLOSE_TIMEOUT_S, self.abort)

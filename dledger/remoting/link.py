@@ -32,6 +32,7 @@ from dledger.errors import (
     RemoteProtocolError,
     RequestTimeoutError,
 )
+from dledger.half_close import half_close
 from dledger.remoting.commands import Command, Ext, decode_command, encode_ext, encode_head
 from dledger.remoting.errors import error_answer
 from dledger.remoting.frames import Frame, FrameDecoder
@@ -313,7 +314,7 @@ class Link(asyncio.Protocol):
         self._closing = True
         if transport.is_closing():
             return
-        transport.write_eof()
+        half_close(transport)
         if self._read_paused:
             self._read_paused = False
             transport.resume_reading()

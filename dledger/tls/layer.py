@@ -16,6 +16,7 @@ import ssl
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dledger.half_close import half_close
 from dledger.tls.failures import Cause, HandshakeError, explain
 
 HANDSHAKE_S = 10.0
@@ -155,7 +156,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if not self._closing:
             self._closing = self._deaf = True
             self._say_goodbye()
-            self._raw.write_eof()
+            half_close(self._raw)
 
     def close(self) -> None:
         """Sends what was accepted, then closes."""
@@ -280,7 +281,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._closing = self._deaf = True
         self._report(error)
         if not self._raw.is_closing():
-            self._raw.write_eof()
+            half_close(self._raw)
             asyncio.get_running_loop().call_later(_LINGER_S, self._raw.abort)
 
     def _too_late(self) -> None:
