@@ -17,6 +17,7 @@ PYTEST   := -m pytest -q -n $(JOBS) --maxprocesses 4 --dist worksteal
 
 .PHONY: help demo test test-quick jepsen-smoke jepsen-full check-checkers check-controls bench \
 	bench-all bench-growth bench-peers lint fmt docs definitions wheel clean
+.PHONY: test-late-sockets
 .PHONY: mutants test-other test-properties interop interop-java interop-go interop-node interop-apache \
 	interop-kombu interop-standstill interop-traces
 
@@ -24,6 +25,7 @@ help:
 	@echo "make demo   a three-replica cluster that survives kill -9 of its leader"
 	@echo "make test   the whole test suite"
 	@echo "make test-properties   properties with many more examples, for a night; TIMES=50"
+	@echo "make test-late-sockets   the tests while sockets are ready late by chance; SEED=1"
 	@echo "make test-other   the unit tests with another Python, OTHER=3.14"
 	@echo "make jepsen-smoke   clusters of real processes under faults, judged; at most 6 minutes"
 	@echo "make jepsen-full    the same with every fault and workload; about an hour"
@@ -79,6 +81,10 @@ TIMES ?= 50
 test-properties: $(STAMP)
 	TIMES=$(TIMES) $(BIN)/python $(PYTEST) -p tests.support.more_examples --timeout 7200 \
 		tests/property --ignore-glob "*/test_sim_*"
+
+# Finds races, in the product and in its tests.
+test-late-sockets: $(STAMP)
+	SEED=$(SEED) $(BIN)/python $(PYTEST) -p tests.support.late_sockets tests/integration tests/unit
 
 jepsen-smoke: $(STAMP)
 	@jepsen_tests/setup.sh

@@ -18,6 +18,7 @@ from dledger.codes import (
 from dledger.codes import RequestCode as Request
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code
+from dledger.remoting.bodies.popping import BatchAckEntry, encode_batch_ack
 from dledger.remoting.commands import decode_command, encode_request
 from dledger.remoting.frames import FrameDecoder
 from dledger.remoting.server import RemotingServer
@@ -88,6 +89,10 @@ async def ask(broker, code, places):
     if code == Request.SEND_MESSAGE:
         fields |= {"properties": SENT.replace("0001", "0002"), "batch": "false"}
     body = body_of(code, NAMES, places) or b"x"
+    if code == Request.BATCH_ACK_MESSAGE:  # with the true handle: it may come before the single one
+        pop_ms = int(places["extraInfo"].split()[1])
+        ack = BatchAckEntry(group="g", topic="t", start=0, queue_id=0, pop_ms=pop_ms, bits="AQ==")
+        body = encode_batch_ack("broker-a", [ack])
     return await call_as(broker.address, code, fields, body, language="JAVA")
 
 

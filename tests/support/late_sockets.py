@@ -1,0 +1,64 @@
+"""A pytest plugin: now and then an event loop learns late that a socket is ready.
+
+`make test-late-sockets SEED=1`. Connections, bytes and the results of threads overtake each other
+as they may on a busy machine, but much more often. A test that fails here counts on an order that
+nothing ensures, or has found a race in the product. Programs that a test starts are not delayed.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import selectors
+import time
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import pytest
+
+SEED = int(os.environ.get("SEED", "1"))
+DELAY_MAX_S = 0.08  # below the shortest election timeout of the tests
+FIRST_CHANCE = 0.5  # of a delay, for the first event of a socket
+LATER_CHANCE = 0.01
+_POLL_S = 0.001
+
+_random = random.Random()
+_select: Any = selectors.DefaultSelector.select
+_due: WeakKeyDictionary[selectors.BaseSelector, dict[int, float]] = WeakKeyDictionary()
+
+
+def _select_late(self: selectors.BaseSelector, timeout: float | None = None) -> list[Any]:
+    ready = _select(self, timeout)
+    due, now = _due.setdefault(self, {}), time.monotonic()
+    for descriptor in due.keys() - self.get_map().keys():
+        del due[descriptor]
+    shown = [event for event in ready if _is_due(due, event[0].fd, now)]
+    if ready and not shown:
+        time.sleep(_POLL_S if timeout is None else max(0.0, min(timeout, _POLL_S)))
+    return shown
+
+
+def _is_due(due: dict[int, float], descriptor: int, now: float) -> bool:
+    """Draws a delay for an event that is seen for the first time; 0 in `due` says: none is."""
+    if not due.get(descriptor):
+        chance = LATER_CHANCE if descriptor in due else FIRST_CHANCE
+        due[descriptor] = now + _random.uniform(0, DELAY_MAX_S) * (_random.random() < chance)
+    if now < due[descriptor]:
+        return False
+    due[descriptor] = 0
+    return True
+
+
+def pytest_configure() -> None:
+    """Comes before any loop is made."""
+    selectors.DefaultSelector.select = _select_late  # type: ignore[method-assign]
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Gives each test the same draws, whichever tests ran before it."""
+    _random.seed(f"{SEED} {item.nodeid}")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Says how to make the same draws again."""
+    terminalreporter.write_line(f"late sockets: SEED={SEED}")
