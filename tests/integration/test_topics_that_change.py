@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from importlib import import_module
 
 import msgspec
 import pytest
@@ -92,6 +93,27 @@ async def test_groups_that_know_a_topic_elsewhere_begin_with_it_in_another_broke
         new = [MessageQueue("t", "broker-b", number) for number in range(2)]
         assert [await admin.committed("g", queue) for queue in new] == [0, 0]
         assert await admin.committed("new", new[0]) is None
+
+
+@pytest.mark.parametrize("queues_before", [0, 2], ids=["new", "grown"])
+async def test_a_topic_that_was_created_has_the_queues_of_all_groups(monkeypatch, queues_before):
+    """With only some of them, a producer would send a key to another queue than later."""
+    registrar_class = import_module("dledger.testing.servers.broker.group.registration").Registrar
+    topics_changed = registrar_class.topics_changed
+
+    def tell_late(registrar, *names):
+        delay_s = 0.3 if registrar._context.config.broker_name == "broker-b" else 0
+        asyncio.get_running_loop().call_later(delay_s, topics_changed, registrar, *names)
+
+    monkeypatch.setattr(registrar_class, "topics_changed", tell_late)
+    async with (
+        AsyncLocalCluster(replicas=1, groups=2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        if queues_before:
+            await admin.create_topic("t", queue_count=queues_before)
+        await admin.create_topic("t", queue_count=3)
+        assert len(await admin.queues("t")) == 6
 
 
 async def queue_counts(client, topic="t"):

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from dledger.client.admin.asking import Asking
 from dledger.client.admin.topology import Topology
 from dledger.client.cluster.everywhere import everywhere
+from dledger.client.cluster.routes import TopicRoute
 from dledger.client.consuming.offsets import Offsets
 from dledger.client.results import QueueBounds, TopicDescription
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import Permission, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     RouteNotFoundError,
@@ -60,7 +61,8 @@ class TopicAdmin(Asking):
                 that goes away is written no more, and read until every group has consumed it.
             permission: 2 write, 4 read, 6 both; 6 for a new topic.
             broker_names: Groups to create it in; by default all.
-            wait_visible: Return only when a nameserver shows it, so that a send finds it.
+            wait_visible: Return only when a nameserver shows it in all these groups, so that a
+                send finds every queue; after 5 s in any case.
 
         Durability:
             On return the topic is committed by a majority of each group.
@@ -73,17 +75,19 @@ class TopicAdmin(Asking):
             **({} if queue_count is None else dict.fromkeys(_COUNTS, queue_count)),
             **({} if permission is None else {"permission": permission}),
         }
+        configs = {
+            group: msgspec.structs.replace(known.get(group, model), **given) for group in groups
+        }
 
         async def create(group: str) -> None:
             if given or group not in known:
-                config = msgspec.structs.replace(known.get(group, model), **given)
                 await self._session.call_leader(
-                    group, RequestCode.UPDATE_AND_CREATE_TOPIC, topic_header(config)
+                    group, RequestCode.UPDATE_AND_CREATE_TOPIC, topic_header(configs[group])
                 )
 
         await everywhere(groups, create)
         if wait_visible:
-            await self._wait_visible(name, queue_count or model.read_queue_count)
+            await self._wait_visible(name, configs)
 
     async def update_topic(self, config: TopicConfig) -> None:
         """Changes all settings of a topic, in all broker groups that have it."""
@@ -188,7 +192,7 @@ class TopicAdmin(Asking):
             found[group] = decode_topic_config(response.body)
         return found
 
-    async def _wait_visible(self, topic: str, queue_count: int) -> None:
+    async def _wait_visible(self, topic: str, configs: Mapping[str, TopicConfig]) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _VISIBLE_S
         while loop.time() < deadline:
@@ -197,6 +201,14 @@ class TopicAdmin(Asking):
             except RouteNotFoundError:
                 pass
             else:
-                if len(route.subscribe_queues) >= queue_count or not route.subscribe_queues:
+                if all(_shows(route, group, config) for group, config in configs.items()):
                     return
             await asyncio.sleep(0.02)
+
+
+def _shows(route: TopicRoute, group: str, config: TopicConfig) -> bool:
+    """Whether a route has the queues that a broker group has of its topic."""
+    if not config.permission & Permission.READ:
+        return group in route.groups
+    count = sum(queue.broker_name == group for queue in route.subscribe_queues)
+    return count >= config.read_queue_count
