@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 TLS_ONLY: Final = "only TLS is taken here: switch it on in the client's configuration"
 _LOOK_S: Final = 1.0
+_REFUSED_MAX: Final = 64  # connections that get time to read why
 _CLOSE_S: Final = 1.0  # for clients to take the last answers
 
 
@@ -84,6 +85,7 @@ class GrpcServer:
         self._entrance = entrance
         self._loading: asyncio.Task[None] | None = None
         self._connections: dict[ServerConnection, None] = {}
+        self._refused: dict[ServerConnection, None] = {}
         self._listener: asyncio.Server | None = None
         self._sweep: asyncio.TimerHandle | None = None
         self._is_stopping = False
@@ -146,9 +148,9 @@ class GrpcServer:
         if self._loading is not None:
             self._loading.cancel()
         await self._wait_until(lambda: not self._connections, _CLOSE_S)
-        for connection in self.connections:
+        for connection in [*self._connections, *self._refused]:
             connection.abort()
-        await self._wait_until(lambda: not self._connections, _CLOSE_S)
+        await self._wait_until(lambda: not self._connections and not self._refused, _CLOSE_S)
         if self._sweep is not None:
             self._sweep.cancel()
 
@@ -185,9 +187,9 @@ class GrpcServer:
         """Takes a new connection, or refuses it."""
         sock: Any = transport.get_extra_info("socket")
         if self._is_stopping:
-            connection.refuse("the server stops")
+            self._turn_away(connection, "the server stops")
         elif connection.refusal:
-            connection.refuse(connection.refusal)
+            self._turn_away(connection, connection.refusal)
         elif len(self._connections) >= self.limits.connections_max:
             self._refuse(connection, f"connections_max = {self.limits.connections_max} is reached")
         elif sock is not None and is_reserved(sock.fileno()):
@@ -200,15 +202,23 @@ class GrpcServer:
 
     def _refuse(self, connection: ServerConnection, why: str) -> None:
         logger.warning("connection refused: %s peer=%s", why, connection.peer)
+        self._turn_away(connection, why)
+
+    def _turn_away(self, connection: ServerConnection, why: str) -> None:
         connection.refuse(why)
+        if len(self._refused) >= _REFUSED_MAX:
+            connection.abort()
+        else:
+            self._refused[connection] = None
 
     def left(self, connection: ServerConnection, service: Service | None) -> None:
         """Is told that a connection is gone."""
+        if self._changed is not None:
+            self._changed.set()
+        self._refused.pop(connection, None)
         if connection not in self._connections:
             return  # it never came in
         del self._connections[connection]
-        if self._changed is not None:
-            self._changed.set()
         if service is None:
             return
         try:

@@ -414,7 +414,7 @@ class RemotingServer:
 
     def _joined(self, connection: Connection) -> None:
         if self._stopping:
-            connection.close()
+            self._turn_away(connection, "the server stops")
         elif len(self._connections) >= self.config.connections_max:
             self._refuse(connection, f"connections_max = {self.config.connections_max} is reached")
         elif connection.takes_reserved_descriptor:
@@ -431,7 +431,7 @@ class RemotingServer:
 
     def _turn_away(self, connection: Connection, why: str) -> None:
         if len(self._refused) >= _REFUSED_MAX:
-            connection.close()
+            connection._abort_unless_lost()  # closed in order, it would keep its descriptor a while
         else:
             self._refused.add(connection)
             connection.refuse(why)

@@ -1,6 +1,7 @@
 """A server that stops while a peer connects leaves no socket behind, however far that has come."""
 
 import asyncio
+import contextlib
 import gc
 import random
 import socket
@@ -8,13 +9,14 @@ import ssl
 import warnings
 
 import pytest
+from msgspec.structs import replace
 
 from broker.insight.metrics_server import MetricsServer
-from dledger.grpc.server import GrpcServer
+from dledger.grpc.server import GrpcLimits, GrpcServer
 from dledger.listening import close_listener
 from dledger.raft.protocols import Identity
 from dledger.raft.transport import TcpTransport, TransportConfig
-from dledger.remoting.server import RemotingServer
+from dledger.remoting.server import RemotingServer, ServerConfig
 from dledger.tls.config import TlsSection
 from dledger.tls.entrance import Entrance
 from tests.support.certificates import Certificates
@@ -109,20 +111,17 @@ def unclosed_after(party, turns, *, fast_loop):
     async def main():
         port = free_port()  # nobody else's when it is closed
         await party.start(port)
-        peer = socket.create_connection((HOST, port))  # the kernel completes it at once
-        peer.setblocking(False)
-        try:
-            for _ in range(turns):
-                await asyncio.sleep(0)
-            await party.stop()
-            with pytest.raises(ConnectionRefusedError):
-                socket.create_connection((HOST, port)).close()
-        finally:
-            peer.close()
+        peer.connect((HOST, port))  # the kernel completes it at once
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await party.stop()
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection((HOST, port)).close()
 
     gc.freeze()  # what other tests have left is not looked at
     try:
-        with warnings.catch_warnings(record=True) as caught:
+        # The peer stays: the server must not count on it to end the connection.
+        with warnings.catch_warnings(record=True) as caught, socket.socket() as peer:
             warnings.simplefilter("always")
             run(main, fast_loop=fast_loop)
             gc.collect()
@@ -136,6 +135,40 @@ def unclosed_after(party, turns, *, fast_loop):
 @pytest.mark.parametrize("turns", TURNS)
 def test_nothing_accepted_is_left_behind(party, turns, fast_loop):
     assert unclosed_after(party(), turns, fast_loop=fast_loop) == []
+
+
+@pytest.mark.parametrize("kind", ["remoting", "grpc"])
+def test_refused_peers_that_stay_keep_only_a_few_descriptors(monkeypatch, kind):
+    monkeypatch.setattr(f"dledger.{kind}.server._REFUSED_MAX", 3)
+    monkeypatch.setattr("dledger.remoting.server.REFUSE_S", 1000.0)
+    monkeypatch.setattr("dledger.grpc.connection._CLOSE_TIMEOUT_S", 1000.0)
+    if kind == "grpc":
+        server = GrpcServer("s", asyncio.Event().wait, GrpcLimits(connections_max=1))
+    else:
+        server = RemotingServer(ScriptedHandler(), ServerConfig(connections_max=1))
+        server._limits = replace(server._limits, close_timeout_s=1000.0)
+    name = "joined" if kind == "grpc" else "_joined"
+    join, sockets = getattr(server, name), []
+
+    def note(connection, *more):
+        sockets.append(connection._transport.get_extra_info("socket"))
+        join(connection, *more)
+
+    def still_open():
+        return sum(each.fileno() != -1 for each in sockets)
+
+    monkeypatch.setattr(server, name, note)
+
+    async def main():
+        await server.start(HOST, 0)
+        with contextlib.ExitStack() as peers:
+            for _ in range(10):
+                peers.enter_context(socket.create_connection((HOST, server.port)))
+            await until(lambda: len(sockets) == 10 and still_open() == 1 + 3, still_open)
+            await server.stop(0)
+            assert still_open() == 0
+
+    run(main)
 
 
 def client_hello():
@@ -192,6 +225,7 @@ def test_a_server_that_stops_closes_the_connections_of_strangers(
     run(main, fast_loop=fast_loop)
 
 
+@pytest.mark.counts_turns
 def test_what_was_accepted_has_its_protocol_when_the_listener_is_closed():
     made = []
     for turns in TURNS:
