@@ -40,7 +40,7 @@ async def balancer(address, header):
     open_writers = []
 
     async def pass_on(reader, writer):
-        with contextlib.suppress(ConnectionError):
+        with contextlib.suppress(OSError):
             while data := await reader.read(1 << 16):
                 writer.write(data)
                 await writer.drain()
@@ -132,6 +132,9 @@ def test_strangers_are_counted_by_their_own_addresses(tmp_path):
     """One who opens connections in a loop keeps out nobody who comes by the same balancer."""
     limits = StrangerLimits(connections_per_address_max=2)
 
+    def hosts(entrance):
+        return sorted(stranger._peer[0] for stranger in entrance.strangers)
+
     async def main():
         async with (
             serving(Certificates(tmp_path).section(), limits=limits) as (_, known, address),
@@ -140,9 +143,10 @@ def test_strangers_are_counted_by_their_own_addresses(tmp_path):
             raw_peer(other),
             raw_peer(one) as first,
         ):
-            await until(lambda: len(known.strangers) == 2)
+            # Until its header is read, a connection counts as the balancer's own.
+            await until(lambda: hosts(known) == ["203.0.113.7", "203.0.113.8"])
             async with raw_peer(one):
-                await until(lambda: len(known.strangers) == 3)
+                await until(lambda: hosts(known) == ["203.0.113.7"] * 2 + ["203.0.113.8"])
                 async with raw_peer(one):
                     assert await first.receive() is None
                     assert len(known.strangers) == 3

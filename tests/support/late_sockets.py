@@ -49,14 +49,11 @@ def _is_due(due: dict[int, float], descriptor: int, now: float) -> bool:
     return True
 
 
-def pytest_configure() -> None:
-    """Comes before any loop is made."""
-    selectors.DefaultSelector.select = _select_late  # type: ignore[method-assign]
-
-
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Gives each test the same draws, whichever tests ran before it."""
     _random.seed(f"{SEED} {item.nodeid}")
+    is_prompt = item.get_closest_marker("counts_turns") is not None
+    selectors.DefaultSelector.select = _select if is_prompt else _select_late
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
