@@ -315,6 +315,8 @@ def test_a_connection_that_stays_silent_is_given_up():
             for _ in range(4):  # each alone is shorter than `silence_s`
                 with pytest.raises(RequestTimeoutError):
                     await client.request(address, 10, timeout_s=0.06)
+                if first.is_closing:  # the next one would have to connect in that short time
+                    break
             assert first.is_closing
             assert (await client.request(address, 34)).code == 0
 
