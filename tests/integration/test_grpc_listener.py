@@ -15,9 +15,9 @@ from cli.cluster.layout import ClusterSpec, plan
 from cli.cluster.local_files import save_layout
 from dledger.errors import ConfigError, ConnectFailedError, ConnectionLostError
 from dledger.grpc import definitions_pb2 as pb
-from dledger.grpc.client import connect
 from dledger.grpc.codes import ClientType, Code
 from tests.support.brokers import TestClient, config_for, replica_entries, single_broker
+from tests.support.grpc_peers import connect
 from tests.support.ports import free_port_base, free_ports
 from tests.support.remoting_peers import run
 

@@ -17,12 +17,12 @@ from dledger.errors import (
 )
 from dledger.grpc import serving
 from dledger.grpc.calls import GrpcError, GrpcStatus
-from dledger.grpc.client import connect
 from dledger.grpc.frames import PREFACE, ErrorCode, FrameType, encode_frame
 from dledger.grpc.turns import FRAMES_PER_TURN
 from tests.support.grpc_peers import (
     SERVICE,
     EchoService,
+    connect,
     header_block,
     new_server,
     raw_http2,

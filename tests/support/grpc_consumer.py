@@ -3,8 +3,8 @@
 import contextlib
 
 from dledger.grpc import definitions_pb2 as pb
-from dledger.grpc.client import connect
 from dledger.grpc.codes import ClientType, Code
+from tests.support.grpc_peers import connect
 
 SERVICE = "/apache.rocketmq.v2.MessagingService/"
 

@@ -8,7 +8,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
+from dledger.grpc import client
 from dledger.grpc.calls import Call
+from dledger.grpc.client import ClientConnection
 from dledger.grpc.frames import HEAD, HEAD_BYTES, PREFACE, FrameType, encode_frame
 from dledger.grpc.hpack import Field, HeaderDecoder, encode_field
 from dledger.grpc.server import GrpcLimits, GrpcServer
@@ -70,6 +72,25 @@ async def serving_grpc(service: EchoService, **limits: Any) -> AsyncIterator[Grp
         yield server
     finally:
         await server.stop(0.2)
+
+
+_endings: set[asyncio.Task[None]] = set()
+
+
+async def connect(host: str, port: int, **more: Any) -> ClientConnection:
+    """A connection that is gone when its loop ends, also if the server has not followed it yet."""
+    connection = await client.connect(host, port, **more)
+
+    async def end_with_the_loop() -> None:
+        try:
+            await connection.wait_closed()
+        except asyncio.CancelledError:
+            connection.abort()
+            await connection.wait_closed()
+
+    _endings.add(ending := asyncio.create_task(end_with_the_loop()))
+    ending.add_done_callback(_endings.discard)
+    return connection
 
 
 def request_fields(method: str = "Say", **more: str) -> list[Field]:
