@@ -122,6 +122,7 @@ def test_a_client_without_a_nameserver_says_so_and_when_it_is_back(
                 with pytest.raises(BrokerResponseError):
                     await client._session.ask_nameserver(RequestCode.GET_KV_CONFIG)
                 await until(2)
+                await client.close()  # before it misses the nameserver again
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
