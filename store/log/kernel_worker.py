@@ -129,12 +129,13 @@ class KernelSyncWorker(LoopSyncWorker):
             self._source.work_done(work, error)
 
     def _sync_mark(self) -> None:
-        """Again and again, until there was nothing to sync since the last time."""
+        """Again and again, until there was nothing to sync and no work is under way."""
         self._mark_timer = None
         file = None if self._source is None else self._source.take_mark()
-        if file is not None and self._loop is not None:
+        if file is not None:
             with contextlib.suppress(OSError):
                 self._kernel.begin(file, _MARK)
+        if self._loop is not None and (file is not None or self._work is not None):
             self._mark_timer = self._loop.call_later(SYNC_INTERVAL_S, self._sync_mark)
 
 

@@ -213,10 +213,13 @@ async def test_the_mark_is_synced_once_and_then_an_idle_log_rests(tmp_path, monk
     syncs = log.statistics().sync_count
     log.append(2, 1, b"second")
     log.request_sync()
-    await until(lambda: kernel.begun)
+    await until(lambda: len(kernel.begun) == 2, "the entry, and the first one's mark")
+    mark = kernel.begun[-1]
+    await asyncio.sleep(0.05)  # a slow sync: looks at the mark find nothing new
+    assert len(kernel.begun) == 2
     kernel.end()
     await until(lambda: log.durable_index == 2)
     assert log.statistics().sync_count == syncs + 1
     await until(lambda: worker._mark_timer is None, "no more looks at the mark")
-    assert len(kernel.begun) <= 1
+    assert kernel.begun == [mark]
     log.close()
