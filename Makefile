@@ -17,9 +17,8 @@ PYTEST   := -m pytest -q -n $(JOBS) --maxprocesses 4 --dist worksteal
 
 .PHONY: help demo test test-quick jepsen-smoke jepsen-full check-checkers check-controls bench \
 	bench-all bench-growth bench-peers lint fmt docs definitions wheel clean
-.PHONY: test-late-sockets
 .PHONY: mutants test-other test-properties interop interop-java interop-go interop-node interop-apache \
-	interop-kombu interop-standstill interop-traces
+	interop-kombu interop-standstill interop-traces test-late-sockets
 
 help:
 	@echo "make demo   a three-replica cluster that survives kill -9 of its leader"

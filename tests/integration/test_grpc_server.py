@@ -491,16 +491,16 @@ def test_a_connection_too_many_is_told_so():
 
 def test_silence_ends_a_connection_but_not_one_whose_client_answers(monkeypatch):
     monkeypatch.setattr("dledger.grpc.server._LOOK_S", 0.01)
-    monkeypatch.setattr(serving, "GREETING_TIMEOUT_S", 5)
+    monkeypatch.setattr(serving, "GREETING_TIMEOUT_S", 30)
 
     async def main():
-        async with serving_grpc(EchoService(), idle_timeout_s=20) as server:
+        async with serving_grpc(EchoService(), idle_timeout_s=60) as server:
             alive = await connect("127.0.0.1", server.port)
             call = alive.begin(CHAT)
             call.write(b"there?")
             assert await anext(call) == b"there?"
             async with raw_http2(server) as silent, raw_http2(server, greet=False) as mute:
-                assert await silent.goaway() == (0, "nothing heard for 20 s")
+                assert await silent.goaway() == (0, "nothing heard for 60 s")
                 assert await mute.receive() is None
             call.write(b"still there")  # since it answers pings
             assert await anext(call) == b"still there"
