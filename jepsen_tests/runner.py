@@ -56,6 +56,7 @@ _HEALTHY_S = 60.0
 _PLANTED_HEALTHY_S = 8.0  # a broken replica may well never come back
 _DRAIN_S = 100.0
 _FINAL_S = 120.0
+_BREAK_OFF_S = 5.0  # for every operation to end and be written down
 _PROGRESS_S = 1.0
 _HARNESS_BROKER = "jepsen_tests.hosts.broker"
 _SETTINGS: dict[str, Any] = {"store": {"segment_bytes": 16 * 1024 * 1024}}
@@ -226,6 +227,8 @@ class _Run:
         except HarnessError as error:
             self.problems.append(str(error))
             self.say(f"harness: {error}")
+            # Killed at work, a client leaves messages that are missing in its history: phantoms.
+            self.pool.stop(_BREAK_OFF_S, *Stage)
         self.monitor.stop()
         self.log.phase("end")
         self._count()

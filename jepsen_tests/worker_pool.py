@@ -88,6 +88,7 @@ class WorkerProcess:
         if self._child.poll() is None:
             self._child.kill()
             self._child.wait(5.0)
+        self.ask_stop()  # closes our end of its input
 
     @property
     def is_running(self) -> bool:
@@ -100,12 +101,13 @@ class WorkerProcess:
         return text.splitlines()[-1] if text else "no message"
 
     def _read(self, output: IO[bytes]) -> None:
-        for line in output:
-            if line.strip() == b"ready":
-                self._ready.set()
-                continue
-            with contextlib.suppress(ValueError):
-                self.counts = Counter(json.loads(line))
+        with output:
+            for line in output:
+                if line.strip() == b"ready":
+                    self._ready.set()
+                    continue
+                with contextlib.suppress(ValueError):
+                    self.counts = Counter(json.loads(line))
         self._ready.set()
 
 
@@ -170,17 +172,17 @@ class WorkerPool:
             total.update(worker.counts)
         return total
 
-    def stop(self, timeout_s: float, stage: Stage) -> dict[str, str]:
+    def stop(self, timeout_s: float, *stages: Stage) -> dict[str, str]:
         """Ends workers in order; returns those that did not end well.
 
         Args:
             timeout_s: Those that take longer are killed.
-            stage: The workers that end in it.
+            stages: The workers that end in one of them.
         """
         running = [
             worker
             for worker in self.workers
-            if worker.is_running and stage_of(worker.plan.kind) is stage
+            if worker.is_running and stage_of(worker.plan.kind) in stages
         ]
         for worker in running:
             worker.ask_stop()

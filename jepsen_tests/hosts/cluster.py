@@ -19,6 +19,7 @@ from dledger.clock import Clock, SystemClock
 from dledger.config import render_toml
 from jepsen_tests.hosts.addressing import Addressing
 from jepsen_tests.hosts.network import Network
+from jepsen_tests.hosts.recovery import Recovery
 from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.hosts.volumes import Volumes
 
@@ -250,8 +251,8 @@ class ClusterUnderTest:
         )
 
     def wait_healthy(self, timeout_s: float = 60.0) -> ClusterStatus:
-        """Waits until every replica answers and has applied all that its leader committed."""
-        return self.wait(is_healthy, timeout_s, "healthy")
+        """Waits until every replica answers and has caught up with its leader."""
+        return self.wait(Recovery().is_done, timeout_s, "healthy")
 
     def wait_leader_change(self, group: str, term: int, timeout_s: float) -> ReplicaStatus | None:
         """Waits for a serving leader of a higher term; returns it, `None` if there is none."""
@@ -268,17 +269,6 @@ class ClusterUnderTest:
     def describe(self) -> dict[str, Any]:
         """Returns the plan for the report."""
         return {**asdict(self.plan), "network": self.network.kind, "volumes": self.volumes.kind}
-
-
-def is_healthy(status: ClusterStatus) -> bool:
-    """Returns whether every replica answers and has applied all that its leader committed."""
-    for group in status.groups:
-        if group.leader is None or not all(replica.answers for replica in group.replicas):
-            return False
-        committed = group.replica(group.leader).commit_index or 0
-        if any((replica.applied_index or 0) < committed for replica in group.replicas):
-            return False
-    return bool(status.groups) and all(n.alive for n in status.nameservers)
 
 
 def describe(status: ClusterStatus) -> str:

@@ -13,13 +13,17 @@ from pathlib import Path
 
 import pytest
 
+from jepsen_tests.checkers.verdict import Outcome
+from jepsen_tests.history import Half, Phase, read_history
 from jepsen_tests.hosts.capabilities import (
     Backend,
     Capabilities,
     choose_hosts,
     probe_capabilities,
 )
+from jepsen_tests.hosts.cluster import ClusterUnderTest
 from jepsen_tests.hosts.shell import HarnessError
+from jepsen_tests.runner import RunOptions, run
 
 ABILITIES = [field.name for field in fields(Capabilities) if field.type == "str"]
 
@@ -97,6 +101,23 @@ def test_proxies_stand_in_for_namespaces_and_what_they_cannot_do_is_reported(
     assert result["figures"]["leaderChangesByFault"] >= 1
     versions = json.loads(Path(result["folder"], "versions.json").read_text(encoding="utf-8"))
     assert versions["machine"]["backend"] == "proxy"
+
+
+def test_a_run_that_is_broken_off_is_unknown_and_has_all_writes_in_its_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def never(*_arguments: object) -> None:
+        raise HarnessError("not healthy")
+
+    monkeypatch.setattr(ClusterUnderTest, "wait_healthy", never)
+    able = choose_hosts(probe_capabilities(), "proxy")
+    result = run(RunOptions(workload="W4", time_s=3, out=tmp_path), print, capabilities=able)
+    assert result.outcome is Outcome.UNKNOWN, result.verdict
+    assert result.reasons[0] == "not healthy"
+    records = list(read_history(result.folder / "history.jsonl"))
+    [end] = [each.t for each in records if isinstance(each, Phase) and each.name == "end"]
+    # Its client was writing when the run was broken off, and was not killed at that.
+    assert max(each.ret for each in records if isinstance(each, Half)) < end - 1e9
 
 
 def test_hosts_that_cannot_be_made_are_refused_with_the_reason(tmp_path: Path) -> None:
