@@ -13,6 +13,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from dledger.addresses import join_address
+from dledger.closing import half_close
 from dledger.grpc.frames import (
     ACK,
     END_HEADERS,
@@ -36,7 +37,6 @@ from dledger.grpc.frames import (
     without_padding,
 )
 from dledger.grpc.hpack import NO_TABLE, TABLE_BYTES, Field, HeaderDecoder
-from dledger.half_close import half_close
 
 if TYPE_CHECKING:
     from dledger.grpc.framing import MessageDecoder

@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from dledger.addresses import join_address
+from dledger.closing import half_close, reset
 from dledger.codes import FRAME_BYTES_MAX, CommandFlag, ResponseCode
 from dledger.errors import (
     ConnectFailedError,
@@ -32,7 +33,6 @@ from dledger.errors import (
     RemoteProtocolError,
     RequestTimeoutError,
 )
-from dledger.half_close import half_close
 from dledger.remoting.commands import Command, Ext, decode_command, encode_ext, encode_head
 from dledger.remoting.errors import error_answer
 from dledger.remoting.frames import Frame, FrameDecoder
@@ -322,11 +322,14 @@ class Link(asyncio.Protocol):
         self._lost.add_done_callback(lambda _lost: timer.cancel())
 
     def abort(self, reason: str) -> None:
-        """Closes at once: for a peer that does not answer. What waits for it fails now."""
+        """Closes at once: for a peer that does not answer. What waits for it fails now.
+
+        What the peer has not got yet is not sent any more.
+        """
         if self._transport is not None and not self._lost.done():
             logger.info("connection given up: %s peer=%s", reason, self.peer)
             self._closing = True
-            self._transport.abort()
+            reset(self._transport)
 
     async def wait_closed(self) -> None:
         """Waits until the connection is gone."""
@@ -598,7 +601,7 @@ class Link(asyncio.Protocol):
             self.peer,
         )
         self._closing = True
-        transport.abort()
+        reset(transport)
 
     # --- waiting ---
 

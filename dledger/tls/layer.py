@@ -16,7 +16,7 @@ import ssl
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from dledger.half_close import half_close
+from dledger.closing import half_close
 from dledger.tls.failures import Cause, HandshakeError, explain
 
 HANDSHAKE_S = 10.0

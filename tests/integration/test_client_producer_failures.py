@@ -249,6 +249,25 @@ def test_a_silent_leader_is_left_as_soon_as_another_one_serves() -> None:
     run_producer(scenario, producer_config(attempt_timeout_s=8.0))
 
 
+def test_a_request_is_repeated_at_the_next_leader_only_after_the_silent_one_was_cut_off() -> None:
+    """On a connection that stays, the first attempt may arrive when that replica leads again."""
+
+    async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
+        session, (old, _, new) = producer.session, cluster.group.replicas
+        await producer.send(Message("t", b"x"), queue=0)
+        connection = await session.remoting.connect(old.address)
+        old.mute = True
+        cluster.group.elect(2)
+        code = RequestCode.DELETE_TOPIC_IN_BROKER
+        await session.call_leader("broker-a", code, {"topic": "t"})
+        assert code in old.requests
+        assert code in new.requests
+        assert connection.is_closing
+        old.mute = False
+
+    run_producer(scenario)
+
+
 def test_time_runs_out_definitely_when_nothing_could_be_sent() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group

@@ -7,6 +7,7 @@ import logging
 import random
 import socket
 import struct
+from contextlib import suppress
 
 import pytest
 
@@ -321,6 +322,35 @@ def test_a_connection_that_stays_silent_is_given_up():
             assert (await client.request(address, 34)).code == 0
 
     run(main)
+
+
+def test_a_request_on_a_connection_that_was_given_up_does_not_arrive_later(fast_loop):
+    """The system keeps it here because the peer's window is full; else because packets get lost."""
+    body = bytes(12_000)
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        with socket.socket() as listener:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+            listener.bind(("127.0.0.1", 0))
+            listener.listen()
+            listener.setblocking(False)
+            address = f"127.0.0.1:{listener.getsockname()[1]}"
+            async with client_of(silence_s=0.05) as client:
+                connection = await client.connect(address)
+                own = connection._transport.get_extra_info("socket")
+                own.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 100_000)
+                with pytest.raises(RequestTimeoutError):
+                    await client.request(address, 10, body=body, timeout_s=0.1)
+                await connection.wait_closed()
+            peer, _ = await loop.sock_accept(listener)
+            arrived = 0
+            with peer, suppress(ConnectionResetError):
+                while data := await loop.sock_recv(peer, len(body)):
+                    arrived += len(data)
+            assert arrived < len(body)
+
+    run(main, fast_loop=fast_loop)
 
 
 def test_those_who_wait_for_their_turn_hear_of_a_loss():

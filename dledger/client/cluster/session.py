@@ -440,7 +440,8 @@ class ClientSession:
         """Asks a group's leader, following it through a fail-over, until it answers.
 
         For requests that may be made twice without harm: attempts of unknown outcome are repeated.
-        `on_doubt` is called for each of those: it may take effect even after this has returned.
+        `on_doubt` is called for each of those: it may take effect even after this has returned,
+        if it had left this machine and the network holds it back.
 
         Raises:
             BrokerResponseError: The leader refused; `code` and `remark` say why.
@@ -456,9 +457,12 @@ class ClientSession:
         ext[EXT_NO_FORWARD] = "1"
         failures = hints = 0
         is_doubtful = False  # an attempt may have had an effect, or may have one yet
+        silent = ""  # who did not answer the last attempt
         try:
             while True:
                 address = await self.leader(broker_name, deadline, confirm=hints >= 2)
+                if silent and silent != address:  # it may lead again when that attempt arrives
+                    self.remoting.give_up(silent, "it leads no more")
                 left = max(0.001, min(self.config.request_timeout_s, deadline - loop.time()))
                 error: DLedgerError
                 unknown = False
@@ -475,6 +479,7 @@ class ClientSession:
                     self.note_failure(broker_name, address, exc)
                     error = exc
                 failures += 1
+                silent = address if isinstance(error, RequestTimeoutError) else ""
                 verdict = judge(error)
                 step, is_doubtful = verdict.step, is_doubtful or not verdict.definite
                 if on_doubt is not None and not verdict.definite:
