@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.filters.tags import SubscriptionParseError
 from dledger.message import decode_properties
+from store.spare_descriptors import SPARE
 
 if TYPE_CHECKING:
     import lark
@@ -401,6 +402,7 @@ def compile_sql(expression: str) -> SqlFilter:
         SubscriptionParseError: Not a condition of the grammar, too long or too deep; the text
             says where.
     """
+    parser = SPARE.use(_parser)  # its library is read from files
     from lark.exceptions import UnexpectedInput, VisitError
 
     if len(expression) > EXPRESSION_LENGTH_MAX:
@@ -409,7 +411,7 @@ def compile_sql(expression: str) -> SqlFilter:
         )
     try:
         # The transformer makes the tree while it is parsed, which the types of lark do not say.
-        node: object = _parser().parse(expression)
+        node: object = parser.parse(expression)
         if not isinstance(node, _Node):
             raise _Refusal("no condition")
         return SqlFilter(expression, _condition(node).evaluate)

@@ -40,3 +40,16 @@ def test_a_broker_that_has_started_has_loaded_none_of_them(tmp_path):
         raft_address = "127.0.0.1:{port + 1}"
     """)
     assert subprocess.check_output([sys.executable, "-c", PROGRAM, config], text=True) == "[]\n"
+
+
+def test_the_first_sql_filter_is_compiled_while_clients_have_all_descriptors():
+    program = """
+import os, resource
+from broker.filters.sql import compile_sql
+from store.spare_descriptors import SPARE
+
+SPARE.keep()
+resource.setrlimit(resource.RLIMIT_NOFILE, (os.dup(1) + 1,) * 2)
+print(compile_sql("a > 1") is compile_sql("a > 1"))
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "True\n"
