@@ -457,12 +457,13 @@ class ClientSession:
         ext[EXT_NO_FORWARD] = "1"
         failures = hints = 0
         is_doubtful = False  # an attempt may have had an effect, or may have one yet
-        silent = ""  # who did not answer the last attempt
+        silent = ""  # who has answered nothing since an attempt timed out there
         try:
             while True:
                 address = await self.leader(broker_name, deadline, confirm=hints >= 2)
                 if silent and silent != address:  # it may lead again when that attempt arrives
                     self.remoting.give_up(silent, "it leads no more")
+                    silent = ""
                 left = max(0.001, min(self.config.request_timeout_s, deadline - loop.time()))
                 error: DLedgerError
                 unknown = False
@@ -470,7 +471,7 @@ class ClientSession:
                     response = await self.ask_leader(
                         broker_name, address, code, ext, body, timeout_s=left
                     )
-                    unknown = response.ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN
+                    silent, unknown = "", response.ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN
                     self.note_answer(broker_name, address, response)
                     if response.code == ResponseCode.SUCCESS:
                         return response
@@ -479,7 +480,7 @@ class ClientSession:
                     self.note_failure(broker_name, address, exc)
                     error = exc
                 failures += 1
-                silent = address if isinstance(error, RequestTimeoutError) else ""
+                silent = address if isinstance(error, RequestTimeoutError) else silent
                 verdict = judge(error)
                 step, is_doubtful = verdict.step, is_doubtful or not verdict.definite
                 if on_doubt is not None and not verdict.definite:
