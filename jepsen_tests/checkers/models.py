@@ -117,9 +117,9 @@ class Config(Register):
 def settled_writes(operations: Sequence[Operation]) -> list[Operation]:
     """Returns the operations on a `Config` without those writes of which nothing is known.
 
-    Every write has a value of its own. One of unknown outcome that nobody read may as well not have
-    happened. One that was read has happened before that read ended. So nothing is left to guess,
-    and no legal order is lost or won.
+    Every write has a value of its own, which only its repetitions share. One of unknown outcome
+    that nobody read may as well not have happened. One that was read has happened before that read
+    ended. So only its repetitions are left to guess, and no legal order is lost or won.
     """
     seen: dict[Any, int] = {}
     for operation in operations:
@@ -127,11 +127,14 @@ def settled_writes(operations: Sequence[Operation]) -> list[Operation]:
             value = _frozen(operation.result)
             seen[value] = min(seen.get(value, NEVER), operation.ret)
     settled: list[Operation] = []
+    written: set[Any] = set()
     for operation in operations:
         if not operation.optional:
             settled.append(operation)
         elif operation.f == "write" and (value := _frozen(operation.args[0])) in seen:
-            settled.append(operation._replace(ret=seen[value], optional=False))
+            first = operation._replace(ret=seen[value], optional=False)
+            settled.append(operation if value in written else first)
+            written.add(value)
     return settled
 
 

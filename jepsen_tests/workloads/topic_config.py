@@ -1,14 +1,21 @@
-"""W7: several processes change and read the configuration of topics, a register each."""
+"""W7: several processes change and read the configuration of topics, a register each.
+
+The admin client repeats a write whose answer is missing, so it may take effect more than once while
+the call lasts. The history has it once for each such attempt.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Iterable
 
 import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
+from dledger.client.cluster.everywhere import everywhere
 from dledger.client.config import AdminConfig
+from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 from jepsen_tests.history import Call
@@ -56,6 +63,25 @@ class _Versions:
         return self._last
 
 
+class _CountingAdmin(AsyncAdmin):
+    """Counts the attempts at changes that may have had an effect and were not answered."""
+
+    doubts = 0
+
+    async def _tell(
+        self,
+        groups: Iterable[str],
+        code: RequestCode,
+        header: msgspec.Struct | None,
+        body: bytes = b"",
+    ) -> None:
+        def count() -> None:
+            self.doubts += 1
+
+        call = self._session.call_leader
+        await everywhere(groups, lambda name: call(name, code, header, body, on_doubt=count))
+
+
 class _ConfigProcess:
     """Writes a version into a topic's flags, or reads it back.
 
@@ -71,7 +97,7 @@ class _ConfigProcess:
         chance: random.Random,
     ) -> None:
         self._name = name
-        self._admin = AsyncAdmin(
+        self._admin = _CountingAdmin(
             nameserver=plan.nameserver, config=AdminConfig(session=session_config(plan))
         )
         self._recorder = recorder
@@ -90,12 +116,18 @@ class _ConfigProcess:
         version = self._versions.next()
         record = self._record("write", [version])
         config = TopicConfig(name=self._name, read_queue_count=1, write_queue_count=1)
+        self._admin.doubts = 0
         try:
             await self._admin.update_topic(msgspec.structs.replace(config, topic_flags=version))
         except DLedgerError as error:
             # Made again until it is answered: an earlier attempt may have been the one that worked.
             record.status, record.error = "info", short(error)
-        return self._note(record)
+        is_ok = self._note(record)
+        # The last attempt is the one that was noted, also if it is in doubt itself.
+        for _ in range(self._admin.doubts if is_ok else self._admin.doubts - 1):
+            number = self._recorder.new_number()
+            self._recorder.event(msgspec.structs.replace(record, process=number))
+        return is_ok
 
     async def _read(self) -> bool:
         record = self._record("read", [])

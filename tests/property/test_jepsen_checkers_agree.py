@@ -118,7 +118,7 @@ def test_a_search_beyond_its_limits_has_no_answer() -> None:
 
 
 def random_config(random: Random) -> list[Operation]:
-    """Returns a short history of a register with unique writes, legal or spoiled."""
+    """Returns a short history of a register with unique writes, some repeated; legal or spoiled."""
     value, now, version = 0, 0, 0
     operations: list[Operation] = []
     for _ in range(random.randrange(3, 8)):
@@ -129,13 +129,24 @@ def random_config(random: Random) -> list[Operation]:
             info = random.random() < 0.5
             if not info or random.random() < 0.5:
                 value = version
-            operations.append(
-                Operation(inv, NEVER if info else ret, "write", (version,), None, info)
-            )
+            write = Operation(inv, NEVER if info else ret, "write", (version,), None, info)
+            operations += [write] * random.choice((1, 1, 2))
         else:
             seen = random.randrange(version + 1) if random.random() < 0.4 else value
             operations.append(Operation(inv, ret, "read", (), seen, False))
     return operations
+
+
+@pytest.mark.parametrize("info", [False, True])
+def test_a_value_comes_back_only_if_its_write_was_repeated(info: bool) -> None:
+    slow = Operation(1, NEVER if info else 10, "write", (1,), None, info)
+    others = [
+        Operation(2, 3, "read", (), 1, False),
+        Operation(4, 5, "write", (2,), None, False),
+        Operation(6, 7, "read", (), 1, False),
+    ]
+    assert search(settled_writes([slow, *others]), MODELS["config"]).legal is False
+    assert search(settled_writes([slow, slow, *others]), MODELS["config"]).legal is True
 
 
 def test_settling_unknown_writes_changes_no_verdict() -> None:
