@@ -31,6 +31,6 @@ def reset(transport: asyncio.WriteTransport) -> None:
     """
     connection = transport.get_extra_info("socket")
     if connection is not None:
-        with suppress(OSError):  # it may have been closed already
+        with suppress(OSError, ValueError):  # it may be closed already; uvloop raises the second
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGERING)
     transport.abort()

@@ -34,7 +34,7 @@ def keep_alive(connection: socket.socket | None, silent_s: float) -> None:
         "TCP_KEEPCNT": 3,
         "TCP_USER_TIMEOUT": int(silent_s * 1000),
     }
-    with suppress(OSError):  # it may have been closed already
+    with suppress(OSError, ValueError):  # it may be closed already; uvloop raises the second
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():
             number = getattr(socket, name, None)
