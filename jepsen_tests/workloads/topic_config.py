@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterable
 
 import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
-from dledger.client.cluster.everywhere import everywhere
 from dledger.client.config import AdminConfig
-from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 from jepsen_tests.history import Call
@@ -68,18 +65,8 @@ class _CountingAdmin(AsyncAdmin):
 
     doubts = 0
 
-    async def _tell(
-        self,
-        groups: Iterable[str],
-        code: RequestCode,
-        header: msgspec.Struct | None,
-        body: bytes = b"",
-    ) -> None:
-        def count() -> None:
-            self.doubts += 1
-
-        call = self._session.call_leader
-        await everywhere(groups, lambda name: call(name, code, header, body, on_doubt=count))
+    def _note_doubt(self) -> None:
+        self.doubts += 1
 
 
 class _ConfigProcess:

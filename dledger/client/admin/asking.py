@@ -37,7 +37,11 @@ class Asking:
         Raises:
             PartlyDoneError, DLedgerError: As `everywhere`.
         """
-        await everywhere(groups, lambda name: self._session.call_leader(name, code, header, body))
+        call, doubt = self._session.call_leader, self._note_doubt
+        await everywhere(groups, lambda name: call(name, code, header, body, on_doubt=doubt))
+
+    def _note_doubt(self) -> None:
+        """For subclasses: an attempt of `_tell` may have had an effect, and was not answered."""
 
     async def _groups(self, names: Sequence[str] | None) -> list[str]:
         known = await self._session.broker_names()
