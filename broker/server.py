@@ -54,7 +54,6 @@ from dledger.tls.exposure import warn_if_open
 from store.files import FileSystem, OsFileSystem
 from store.log.commit_log import CommitLog
 from store.log.sync_worker import SyncWorker
-from store.state.clean_mark import machine_boot_id
 from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
@@ -79,7 +78,7 @@ class Broker:
         random: random_module.Random | None = None,
         maintenance: Maintenance | None = None,
         sync_worker: SyncWorker | None = None,
-        boot_id: Callable[[], str] = machine_boot_id,
+        boot_id: Callable[[], str] | None = None,
         unique_keys: UniqueKeyGenerator | None = None,
         engine_class: type[Engine] = Engine,
         transport_class: type[TcpTransport] = TcpTransport,
@@ -93,7 +92,7 @@ class Broker:
             random: For election timeouts; seeded by the operating system if None.
             maintenance: Where long work is done; a thread of its own if None.
             sync_worker: Makes the CommitLog durable; a thread if None.
-            boot_id: Changes whenever the machine boots: then the state is rebuilt from the log.
+            boot_id: Replaces `page_cache_id`; when it changes, unsynced state is rebuilt.
             unique_keys: Ids for messages that come without one.
             engine_class: For the fault-injection harness, which plants faults in subclasses.
             transport_class: Carries Raft's messages; tests cut links in a subclass.

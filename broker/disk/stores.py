@@ -18,7 +18,6 @@ from store.log.commit_log import LOCK_NAME, CommitLog
 from store.log.config import StoreConfig
 from store.log.sync_worker import SyncWorker
 from store.log.verify import open_error
-from store.state.clean_mark import machine_boot_id
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 
@@ -69,7 +68,7 @@ def open_stores(
     clock: Clock,
     *,
     sync_worker: SyncWorker | None = None,
-    boot_id: Callable[[], str] = machine_boot_id,
+    boot_id: Callable[[], str] | None = None,
 ) -> Stores:
     """Opens the data directory.
 

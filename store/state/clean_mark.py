@@ -1,14 +1,15 @@
-"""The mark beside the LMDB environment that says whether its content can be trusted.
+"""The state mark: records whether the LMDB environment can be trusted at the next start.
 
-The environment is written without syncing: a killed process loses nothing, because the page cache
-survives it; a machine that stops may leave pages of different ages on its disk. So the mark holds
-the boot id of the machine while the environment is in use, and `clean` once it was synced and
-closed. An environment is trusted if its mark is clean or of this very boot.
+The environment is written without syncing, so it is consistent only in the page cache. The cache
+survives a killed process. It does not survive a reboot, or a volume that is cut off and mounted
+again: the disk may then hold pages of different ages. While the environment is in use, the mark
+holds the id of the page cache (`page_cache_id`). After a sync and a close it says `clean`. An
+environment is trusted if its mark is clean or has the current id.
 
 Layout: UTF-8 text, one field a line, the last one a CRC-32 of all before it:
 
     dledger-state 1
-    boot_id <text>
+    boot_id <page cache id>
     clean 0|1
     crc <8 hex digits>
 """
@@ -16,6 +17,7 @@ Layout: UTF-8 text, one field a line, the last one a CRC-32 of all before it:
 from __future__ import annotations
 
 import os
+import re
 import zlib
 from pathlib import Path
 from typing import NamedTuple
@@ -23,35 +25,55 @@ from typing import NamedTuple
 from store.durable import open_file, sync_directory, sync_file
 
 _HEAD = "dledger-state 1"
-_BOOT_ID_PATH = "/proc/sys/kernel/random/boot_id"
+_BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
+_SYSFS = Path("/sys")
+_FILE_SYSTEMS = ("ext4", "xfs")
+_KERNEL_MIN = (4, 14)  # older kernels reuse sysfs inode numbers at once
 _MARK_BYTES_MAX = 4096
 
 
 class CleanMark(NamedTuple):
-    """Who used the environment last, and whether it was closed in order."""
+    """The page cache that last held the environment, and whether it was synced and closed."""
 
-    boot_id: str
+    cache_id: str
     clean: bool
 
-    def trusts(self, boot_id: str) -> bool:
-        """Says whether an environment under this mark is intact on a machine with `boot_id`.
+    def trusts(self, cache_id: str) -> bool:
+        """Returns whether the environment is intact, given the current page cache id.
 
-        An unknown (empty) boot id equals no other: without one, only a clean mark is trusted.
+        An unknown (empty) id matches nothing: only a clean mark is trusted then.
         """
-        return self.clean or (bool(boot_id) and self.boot_id == boot_id)
+        return self.clean or (bool(cache_id) and self.cache_id == cache_id)
 
 
-def machine_boot_id() -> str:
-    """Returns a text that changes whenever the machine boots; empty if there is none to read."""
+def page_cache_id(directory: Path) -> str:
+    """Returns an id that changes at every boot and every new mount of a directory's file system.
+
+    ext4 and XFS create /sys/fs/TYPE/DEVICE when they load a superblock and remove it when they
+    drop the superblock with its page cache. The inode number of that entry therefore identifies
+    the cache. A mount id does not: it also changes with every new container or systemd service.
+
+    Returns:
+        The id, or "" if it is unknown: another file system, no sysfs, or an old kernel.
+    """
+    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < _KERNEL_MIN:
+        return ""
     try:
-        return Path(_BOOT_ID_PATH).read_text(encoding="ascii").strip()
+        boot_id = _BOOT_ID_PATH.read_text(encoding="ascii").strip()
+        device = directory.stat().st_dev
+        name = (_SYSFS / f"dev/block/{os.major(device)}:{os.minor(device)}").readlink().name
+        for file_system in _FILE_SYSTEMS:
+            entry = _SYSFS / "fs" / file_system / name
+            if boot_id and entry.exists():
+                return f"{boot_id}/{entry.stat().st_ino}"
     except OSError:
         return ""
+    return ""
 
 
 def encode_mark(mark: CleanMark) -> bytes:
     """Returns the mark as stored."""
-    text = f"{_HEAD}\nboot_id {mark.boot_id}\nclean {int(mark.clean)}\n".encode()
+    text = f"{_HEAD}\nboot_id {mark.cache_id}\nclean {int(mark.clean)}\n".encode()
     return text + b"crc %08x\n" % zlib.crc32(text)
 
 

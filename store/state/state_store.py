@@ -4,9 +4,9 @@
 applied index is part of it: effects are stored exactly once, whatever dies in between. What is
 kept in memory (topics, groups, producers' lanes, bounds of queues) changes only after the commit.
 
-Durability: a committed batch is *written*: it survives the death of the process. After an unclean
-stop of the machine the content is discarded at the next `open`, the applied index is 0 again, and
-the log is replayed: the log is the truth.
+Durability: a committed batch is *written*: it survives the death of the process. If the page
+cache may have been lost since (see `clean_mark`), the next `open` discards the content, and the log
+is replayed.
 
 Concurrency: one thread (the event loop) uses a store.
 """
@@ -34,7 +34,7 @@ from dledger.model import GroupConfig, QueueUnit, TopicConfig
 from store.durable import make_directory
 from store.state import key_index, keys
 from store.state.batch import DATABASE_NAMES, WriteBatch
-from store.state.clean_mark import CleanMark, machine_boot_id, read_mark, write_mark
+from store.state.clean_mark import CleanMark, page_cache_id, read_mark, write_mark
 from store.state.lmdb_env import (
     DATA_FILE,
     LOCK_FILE,
@@ -76,10 +76,10 @@ class StateStatistics(NamedTuple):
 class StateStore:
     """The state of one replica in one LMDB environment. Made by `open`."""
 
-    def __init__(self, path: Path, environment: LmdbEnvironment, boot_id: str) -> None:
+    def __init__(self, path: Path, environment: LmdbEnvironment, cache_id: str) -> None:
         self._path = path
         self._environment = environment
-        self._boot_id = boot_id
+        self._cache_id = cache_id
         self._batch_open = False
         self._closed = False
         self.rows = RowReader(environment)
@@ -94,7 +94,7 @@ class StateStore:
         *,
         map_bytes: int = MAP_BYTES,
         map_bytes_max: int = MAP_BYTES_MAX,
-        boot_id: Callable[[], str] = machine_boot_id,
+        boot_id: Callable[[], str] | None = None,
         restore: Callable[[Path], object] | None = None,
         applied_min: int = 0,
     ) -> StateStore:
@@ -109,7 +109,7 @@ class StateStore:
                 data directory around it against other processes.
             map_bytes: Address space to begin with.
             map_bytes_max: Where the environment stops growing.
-            boot_id: Returns a text that changes when the machine boots.
+            boot_id: Replaces `page_cache_id`, for simulations and tests.
             restore: Called with the directory while it is empty; may put a data file there.
             applied_min: A store that has applied less is emptied and restored as well.
 
@@ -121,19 +121,19 @@ class StateStore:
             Proportional to the number of topics and queues, not of messages.
         """
         path = Path(path)
-        current_boot = boot_id()
         with store_errors(path):
             make_directory(path)
+            cache_id = page_cache_id(path) if boot_id is None else boot_id()
             (path / NEW_DATA_FILE).unlink(missing_ok=True)  # of a copy that was interrupted
             mark = read_mark(path / MARK_FILE)
             if not (path / DATA_FILE).exists():
                 # A new one, or the last process died after removing it and before restoring it.
                 _restore(path, restore)
-            elif mark is None or not mark.trusts(current_boot):
-                _discard(path, "machine stopped before the state was synced", restore)
+            elif mark is None or not mark.trusts(cache_id):
+                _discard(path, "not synced, and the page cache may have been lost", restore)
             # The mark goes first: should the machine stop right after the first write, it must
             # not say clean.
-            write_mark(path / MARK_FILE, CleanMark(current_boot, clean=False))
+            write_mark(path / MARK_FILE, CleanMark(cache_id, clean=False))
 
         def opened() -> StateStore:
             environment = LmdbEnvironment(
@@ -144,7 +144,7 @@ class StateStore:
             )
             try:
                 _check_format(environment)
-                return cls(path, environment, current_boot)
+                return cls(path, environment, cache_id)
             except BaseException:
                 environment.close()
                 raise
@@ -184,7 +184,7 @@ class StateStore:
             self._environment.close()
         if clean:
             with store_errors(self._path):
-                write_mark(self._path / MARK_FILE, CleanMark(self._boot_id, clean=True))
+                write_mark(self._path / MARK_FILE, CleanMark(self._cache_id, clean=True))
 
     def distrust(self) -> None:
         """Has the next start rebuild the state from the log, because the disk has failed.

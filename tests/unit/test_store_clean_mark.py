@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from store.state import clean_mark
 from store.state.clean_mark import (
     CleanMark,
     decode_mark,
     encode_mark,
-    machine_boot_id,
+    page_cache_id,
     read_mark,
     write_mark,
 )
@@ -53,5 +56,43 @@ def test_trust(mark: CleanMark, boot_id: str, trusted: bool) -> None:
     assert mark.trusts(boot_id) is trusted
 
 
-def test_machine_boot_id_is_stable() -> None:
-    assert machine_boot_id() == machine_boot_id()
+@pytest.fixture
+def sysfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A sysfs in which `tmp_path` is on the block device `sda`."""
+    root, device = tmp_path / "sys", tmp_path.stat().st_dev
+    (root / "dev/block").mkdir(parents=True)
+    (root / f"dev/block/{os.major(device)}:{os.minor(device)}").symlink_to("../../devices/sda")
+    (tmp_path / "boot_id").write_text("first\n")
+    monkeypatch.setattr(clean_mark, "_SYSFS", root)
+    monkeypatch.setattr(clean_mark, "_BOOT_ID_PATH", tmp_path / "boot_id")
+    return root
+
+
+@pytest.mark.parametrize("file_system", ["ext4", "xfs"])
+def test_page_cache_id_changes_with_mount_and_boot(
+    tmp_path: Path, sysfs: Path, file_system: str
+) -> None:
+    entry = sysfs / "fs" / file_system / "sda"
+    entry.mkdir(parents=True)
+    first = page_cache_id(tmp_path)
+    assert first
+    assert page_cache_id(tmp_path) == first
+    entry.rename(sysfs / "unmounted")
+    entry.mkdir()
+    remounted = page_cache_id(tmp_path)
+    (tmp_path / "boot_id").write_text("second\n")
+    assert len({"", first, remounted, page_cache_id(tmp_path)}) == 4
+
+
+@pytest.mark.parametrize("cause", ["other file system", "no boot id", "old kernel"])
+def test_page_cache_id_is_unknown_without_evidence(
+    tmp_path: Path, sysfs: Path, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    (sysfs / "fs" / ("f2fs" if cause == "other file system" else "ext4") / "sda").mkdir(
+        parents=True
+    )
+    if cause == "no boot id":
+        (tmp_path / "boot_id").unlink()
+    if cause == "old kernel":
+        monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release="3.10.0-1160.el7"))
+    assert page_cache_id(tmp_path) == ""
