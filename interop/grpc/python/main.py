@@ -43,6 +43,11 @@ from rocketmq import (
     TransactionChecker,
     TransactionResolution,
 )
+from rocketmq.v5.util.misc import Misc
+
+# The client would find its own address by connecting a UDP socket to a public one. It does so when
+# a producer or consumer starts or sends, never on import.
+Misc.get_local_ip = staticmethod(lambda: "127.0.0.1")
 
 AWAIT_S = 3
 INVISIBLE_S = 30
