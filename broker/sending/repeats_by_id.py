@@ -109,9 +109,11 @@ class MessageIds:
         self._under_way: dict[tuple[int, str], Attempt] = {}  # by topic id and key
         # A proposal whose time is over may still be applied, until a later one is.
         self._overdue: list[Attempt] = []
-        # By topic id and process: the highest id that has come since this replica serves, or that
-        # was stored before.
+        # Cache by topic id and process: an upper bound of the ids that are stored or in flight.
+        # A miss is filled from the key index, which has only applied messages, so a process with
+        # a message in flight must stay in the cache.
         self._highest: dict[tuple[int, str], str] = {}
+        self._evict_at = _PROCESSES_MAX
 
     def begin_term(self) -> None:
         """Forgets what was under way, and whose ids have come: another one may have led since."""
@@ -181,12 +183,19 @@ class MessageIds:
         process = key[:_PROCESS_LENGTH]
         highest = self._highest.get((topic_id, process))
         if highest is None:
-            if len(self._highest) >= _PROCESSES_MAX:
-                self._highest.clear()
+            if len(self._highest) >= self._evict_at:
+                self._evict_idle_processes()
             highest = self._store.highest_unique_key(topic_id, process, _ID_LENGTH)
         is_highest = key > highest
         self._highest[topic_id, process] = key if is_highest else highest
         return is_highest
+
+    def _evict_idle_processes(self) -> None:
+        """Drops the cached ids of all processes that have no message in flight."""
+        busy = {(topic_id, key[:_PROCESS_LENGTH]) for topic_id, key in self._under_way}
+        self._highest = {process: key for process, key in self._highest.items() if process in busy}
+        # Relative to the entries kept, or many busy processes would cause a scan on every miss.
+        self._evict_at = len(self._highest) + _PROCESSES_MAX
 
     def _recheck(self, message_id: MessageId, callback: AppendCallback) -> None:
         stored = self._stored(message_id)

@@ -88,8 +88,10 @@ def test_ids_that_count_up_need_no_look():
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("processes_max", [1, 100])
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_comes_in_whatever_order_is_stored_once(seed):
+def test_whatever_comes_in_whatever_order_is_stored_once(monkeypatch, seed, processes_max):
+    monkeypatch.setattr("broker.sending.repeats_by_id._PROCESSES_MAX", processes_max)
     chance = random.Random(seed)
 
     async def run():
@@ -100,7 +102,7 @@ def test_whatever_comes_in_whatever_order_is_stored_once(seed):
         for _ in range(300):
             dice = chance.random()
             if dice < 0.6:
-                key = official(chance.randrange(2), chance.randrange(60))
+                key = official(chance.randrange(4), chance.randrange(60))
                 seen = key in store.keys or key in under_way
                 repeats = ids.repeats(known(key), lambda *outcome, key=key: told.append(key))
                 assert repeats == seen, f"seed {seed}"
@@ -161,3 +163,39 @@ def test_nothing_is_stored_while_an_attempt_may_still_be_applied(monkeypatch):
         assert not ids.repeats(message_id, None)
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("state", ["in flight", "overdue", "applied after a lower id"])
+def test_an_id_is_recognised_after_the_cache_of_highest_ids_overflows(monkeypatch, state):
+    monkeypatch.setattr("broker.sending.repeats_by_id._PROCESSES_MAX", 2)
+
+    async def run():
+        store = Store()
+        ids = MessageIds(store, store)
+        message_id = known(official(0, 2))
+        assert not ids.repeats(message_id, None)
+        attempt = ids.begin(message_id)
+        if state == "overdue":
+            ids.end(attempt, -1, [], CommitTimeoutError("slow"))
+        for process in range(1, 10):
+            assert not ids.repeats(known(official(process, 1)), None)
+        if state == "applied after a lower id":
+            assert not ids.repeats(known(official(0, 1)), None)
+            store.put(message_id.unique_key)
+            ids.end(attempt, 0, [0], None)
+        assert ids.repeats(message_id, lambda *_: None)
+
+    asyncio.run(run())
+
+
+def test_the_cache_of_highest_ids_stays_bounded(monkeypatch):
+    monkeypatch.setattr("broker.sending.repeats_by_id._PROCESSES_MAX", 4)
+    store = Store()
+    ids = MessageIds(store, store)
+    for process in range(100):
+        message_id = known(official(process, 1))
+        assert not ids.repeats(message_id, None)
+        attempt = ids.begin(message_id)
+        if process >= 10:  # the first ten stay in flight
+            ids.end(attempt, -1, [], NotLeaderError())
+        assert len(ids._highest) <= 10 + 4
