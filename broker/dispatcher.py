@@ -66,7 +66,9 @@ class Dispatcher:
             except DLedgerError as error:
                 connection.reply_error(command, error)
                 return
-        if command.code not in SENDS:  # these know of the messages under way
+        # Read barrier: a send may be acknowledged before it is applied. Other sends need no
+        # barrier, because the appender tracks the offsets and ids of unapplied messages.
+        if command.code not in SENDS:
             self._apply_answered()
         if route.place is Place.LEADER and not self._is_serving():
             self.redirect(connection, command)

@@ -82,6 +82,7 @@ def make_service(
         access,
         others={**health.methods, **reflection.methods},
         handle=handle,
+        apply_answered=context.raft.apply_answered,
         tasks=context.tasks,
         on_fatal=context.on_fatal,
     )

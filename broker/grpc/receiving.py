@@ -118,7 +118,7 @@ class Receiving:
         is_kept = request.auto_renew and bool(call.client.client_id)
         self._renewal.seen(call.client.client_id, call.call.connection, is_push=is_kept)
         reception = _Reception(call, self._context, self._pops, self._renewal, is_kept=is_kept)
-        if self._has_retries(header.consumer_group):
+        if self._may_have_retries(header.consumer_group):
             retries = PopMessageHeader(
                 consumer_group=header.consumer_group,
                 topic=names.retry_topic(header.consumer_group),
@@ -199,12 +199,14 @@ class Receiving:
         group = self._context.store.group(name)
         return group is not None and group.consume_message_orderly
 
-    def _has_retries(self, group: str) -> bool:
-        """Whether a pop of the group's retry topic may find something; as far as is known here."""
-        store = self._context.store
+    def _may_have_retries(self, group: str) -> bool:
+        """Returns whether a pop of the group's retry topic may find a message."""
+        store, raft = self._context.store, self._context.raft
         topic = store.topic(names.retry_topic(group))
         if topic is None:
             return False
+        if not raft.is_serving and raft.leader_id is not None:
+            return True  # a follower's state lags, so only the leader can rule it out
         now_ms = self._context.group_clock.now_ms()
         for queue_id in range(topic.read_queue_count):
             key = queue_key(group, topic.topic_id, queue_id)

@@ -14,7 +14,7 @@ from broker.grpc.membership import OK
 from broker.grpc.requests import Answer
 from broker.grpc.resources import topic_name
 from broker.grpc.send_answers import stored_answer
-from broker.grpc.service import ServiceCall, rpc
+from broker.grpc.service import SEND_MESSAGE, ServiceCall, rpc
 from broker.grpc.statuses import CallRefusedError, status_of
 from broker.grpc.transaction_ids import TransactionId, decode_transaction_id
 from broker.names import FORBIDDEN_SEND_TOPICS
@@ -120,7 +120,7 @@ class Sending:
         self._groups = groups
 
     @rpc(
-        "SendMessage",
+        SEND_MESSAGE,
         pb.SendMessageRequest,
         pb.SendMessageResponse,
         needs=[as_request(RequestCode.SEND_MESSAGE_V2)],

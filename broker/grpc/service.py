@@ -38,6 +38,7 @@ Handle = Callable[[Connection, Command], None]
 Response = Callable[..., Message]
 
 TELEMETRY = "Telemetry"
+SEND_MESSAGE = "SendMessage"
 # What can be asked again when a leader has gone without an answer: done twice it is the same as
 # done once, or the second time is refused. Messages are known by their ids.
 _ASKED_AGAIN: Final = frozenset(
@@ -225,6 +226,7 @@ class GrpcService:
         *,
         others: Mapping[str, Callable[[Call], Stream]],
         handle: Handle,
+        apply_answered: Callable[[], None],
         tasks: Tasks,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
@@ -237,6 +239,7 @@ class GrpcService:
             access: Who may; None: everybody.
             others: Methods of other services, by their paths.
             handle: Takes requests of clients of any kind: the dispatcher.
+            apply_answered: Applies the sends that were acknowledged but not applied yet.
             tasks: Owner of calls that take a coroutine.
             on_fatal: Ends the process.
         """
@@ -246,6 +249,7 @@ class GrpcService:
         self._clients = clients
         self._access = access
         self._handle = handle
+        self._apply_answered = apply_answered
         self._tasks = tasks
         self._on_fatal = on_fatal
         self._rpcs = _rpcs_of(families)
@@ -273,6 +277,9 @@ class GrpcService:
         except DLedgerError as error:
             service_call.fail(error)
             return
+        # The same read barrier as in `Dispatcher.handle`: handlers also read the store directly.
+        if call.method != SEND_MESSAGE:
+            self._apply_answered()
         if method.is_coroutine:
             name = f"grpc-{call.method}-{client.id}"
             self._tasks.spawn(self._run(handler, service_call, request), name)

@@ -532,8 +532,8 @@ class Appender:
     def _answer_early(self, gathering: _Gathering) -> bool:
         """Answers those who only want to know their messages' places, before these are applied.
 
-        They are before any request but a send is handled (`Dispatcher`), so whoever was answered
-        finds his messages.
+        `Dispatcher` and `GrpcService` apply them before handling any request other than a send,
+        so every later read sees the acknowledged messages.
 
         Returns:
             Whether everybody is answered, and no consumer waits for the messages.

@@ -1,8 +1,8 @@
 """SEND_MESSAGE (10), SEND_MESSAGE_V2 (310) and SEND_BATCH_MESSAGE (320).
 
 A send is checked, encoded and handed to the appender, which makes one proposal of all that
-arrived in one turn of the event loop. The answer leaves when the entry is durable on a majority
-and applied here: never before.
+arrived in one turn of the event loop. The response is sent when the entry is durable on a majority,
+possibly before it is applied here (see `Appender._answer_early`).
 """
 
 from __future__ import annotations

@@ -6,7 +6,15 @@ import pytest
 
 from dledger.codes import RequestCode
 from dledger.message import iter_stored
-from tests.support.brokers import FAST_RAFT, single_broker
+from tests.support.brokers import (
+    FAST_RAFT,
+    GROUP_RAFT,
+    TestClient,
+    broker_group,
+    ready_leader,
+    single_broker,
+)
+from tests.support.grpc_consumer import grpc_consumer
 from tests.support.metrics import scrape
 from tests.support.popping import Popper
 from tests.support.waiting import until
@@ -20,7 +28,8 @@ WAYS = pytest.mark.parametrize("fields", [{}, NUMBERED], ids=["short way", "long
 
 def run(tmp_path, scenario):
     async def main():
-        async with single_broker(tmp_path, raft=NEVER_BY_ITSELF, metrics_port=0) as (broker, asker):
+        ports = {"metrics_port": 0, "grpc_port": 0}
+        async with single_broker(tmp_path, raft=NEVER_BY_ITSELF, **ports) as (broker, asker):
             await asker.create_topic("t", queues=2)
             await asker.pull("t")  # the group is made now, and by no later entry
             await scenario(broker, asker)
@@ -28,13 +37,13 @@ def run(tmp_path, scenario):
     asyncio.run(main())
 
 
-async def send_unapplied(broker, client, **fields):
+async def send_unapplied(broker, client, topic="t", **fields):
     """Returns how many messages it took until one was answered and not applied."""
     for count in range(1, 20):  # an entry of the broker's own has all before it applied
         numbered = {**fields, "sequence": count} if fields else {}
-        assert (await client.send("t", b"x", **numbered)).code == 0
+        assert (await client.send(topic, b"x", **numbered)).code == 0
         store = broker._parts.store  # as it is
-        if store.queue_bounds(store.topic("t").topic_id, 0)[1] < count:
+        if store.queue_bounds(store.topic(topic).topic_id, 0)[1] < count:
             return count
     raise AssertionError("every send was applied at once")
 
@@ -83,3 +92,38 @@ def test_a_consumer_that_waits_gets_it_at_once(tmp_path, fields, kind):
         assert [message.body for message in iter_stored((await waiting).body)] == [b"awaited"]
 
     run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("topic", ["t", "%RETRY%g"])
+def test_a_grpc_receive_sees_it(tmp_path, topic):
+    async def scenario(broker, client):
+        await client.create_topic("%RETRY%g", queues=1)
+        async with grpc_consumer(broker.grpc_port) as consumer:
+            assert await consumer.receive() == []
+            count = await send_unapplied(broker, client, topic)
+            assert len(await consumer.receive()) == count
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("topic", ["t", "%RETRY%g"])
+def test_a_grpc_receive_sees_it_through_a_follower_that_lags(tmp_path, topic):
+    async def main():
+        async with broker_group(tmp_path, raft=GROUP_RAFT, grpc_port=0) as brokers:
+            leader = await ready_leader(brokers)
+            follower = next(broker for broker in brokers.values() if broker is not leader)
+            client = TestClient(leader.config.replica.address)
+            try:
+                await client.create_topic("t", queues=1)
+                await client.pull("t")
+                await client.create_topic("%RETRY%g", queues=1)
+                await until(lambda: follower.store.topic("%RETRY%g"), "the follower has the topic")
+                async with grpc_consumer(follower.grpc_port) as consumer:
+                    assert await consumer.receive() == []
+                    follower.raft.apply = lambda _entries: False  # it replicates, but never applies
+                    assert (await client.send(topic, b"x")).code == 0
+                    assert [message.body for message in await consumer.receive()] == [b"x"]
+            finally:
+                await client.close()
+
+    asyncio.run(main())

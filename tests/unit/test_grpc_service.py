@@ -98,6 +98,7 @@ def service():
         None,
         others={},
         handle=handler,
+        apply_answered=lambda: None,
         tasks=Tasks(fatal.append),
         on_fatal=fatal.append,
     )
