@@ -130,7 +130,7 @@ class StateStore:
                 # A new one, or the last process died after removing it and before restoring it.
                 _restore(path, restore)
             elif mark is None or not mark.trusts(cache_id):
-                _discard(path, "not synced, and the page cache may have been lost", restore)
+                _discard(path, "unsynced, and machine stopped or volume remounted", restore)
             # The mark goes first: should the machine stop right after the first write, it must
             # not say clean.
             write_mark(path / MARK_FILE, CleanMark(cache_id, clean=False))
