@@ -80,15 +80,20 @@ def backup(
     done = []
     for name, replicas in _by_group(_configs(data, config, cluster, None)).items():
         earlier = read_manifest(target / name)
+        taken_ms = int(time.time() * 1000)  # before the commit index is read, which must cover it
         settings, commit_index = _source(
             name, replicas, "" if earlier is None else earlier.replica_id
         )
         with Admin(nameserver=";".join(settings.nameservers)) as admin:
             members = admin.replicas(name)
-        taken_ms = int(time.time() * 1000)
-        _wait_durable(settings, commit_index)
+        _wait_replicated(settings, commit_index)
         manifest = take_backup(
-            settings, target / name, members, taken_ms=taken_ms, progress=_Progress(name)
+            settings,
+            target / name,
+            members,
+            taken_ms=taken_ms,
+            commit_index=commit_index,
+            progress=_Progress(name),
         )
         done.append(
             {
@@ -148,11 +153,17 @@ def restore(
     from broker.backup.manifest import read_manifest
     from broker.backup.restoring import restore_replica
 
-    groups = sorted(path.name for path in source.iterdir() if read_manifest(path) is not None)
+    folders = sorted(path for path in source.iterdir() if (path / "log").is_dir())
+    groups = [path.name for path in folders if read_manifest(path) is not None]
     if not groups:
         raise UsageError(f"{source} holds no backup")
     until_ms = None if until is None else _moment_ms(until)
     if data is not None:
+        if unfinished := [path for path in folders if path.name not in groups]:
+            raise CommandError(
+                f"{unfinished[0]} is an unfinished backup: take it again, or move it away to "
+                "restore the other groups without it"
+            )
         _plan_local(data, source, groups, replicas, port_base)
     done = []
     configs = list(_configs(data, config, cluster, replica))
@@ -171,8 +182,12 @@ def restore(
 
 
 def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
-    """Returns what the replicas of a group say of themselves, of those that answer."""
+    """Returns the runtime information of the group's replicas that respond, by replica id."""
     tables = {place.id: probe.broker_runtime(place.address) for place in settings.replicas}
+    for table in list(tables.values()):  # the settings do not list replicas that were added later
+        for name, address in probe.member_addresses(table or {}).items():
+            if tables.get(name) is None:
+                tables[name] = probe.broker_runtime(address)
     return {name: table for name, table in tables.items() if table is not None}
 
 
@@ -278,6 +293,7 @@ def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerCo
     if not leaders:
         raise CommandError(f"{name} has no leader, so nobody knows what was acknowledged")
     leader = max(leaders, key=lambda table: int(table.get("raftTerm", 0)))
+    _check_leadership(name, leader, running)
     mine = [settings for settings in here if settings.replica_id in running]
     if not mine:
         raise CommandError(f"no replica of {name} runs here")
@@ -286,12 +302,27 @@ def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerCo
     return chosen, int(leader["commitIndex"])
 
 
-def _wait_durable(settings: BrokerConfig, commit_index: int) -> None:
-    """Waits until a replica has on its disk what the group has committed."""
+def _check_leadership(
+    name: str, leader: dict[str, str], running: dict[str, dict[str, str]]
+) -> None:
+    """Refuses a leader that may have been replaced: its commit index could be stale."""
+    voters = leader.get("raftVoters", "").split(";")
+    term = int(leader.get("raftTerm", 0))
+    confirming = [v for v in voters if v in running and int(running[v].get("raftTerm", 0)) <= term]
+    if 2 * len(confirming) <= len(voters):
+        raise CommandError(
+            f"only {len(confirming)} of {len(voters)} voters confirm that {leader['replicaId']} "
+            f"leads {name}, so the backup might be incomplete; try again when a majority responds"
+        )
+
+
+def _wait_replicated(settings: BrokerConfig, commit_index: int) -> None:
+    """Waits until a replica's log holds the group's committed entries."""
     deadline = time.monotonic() + SETTLE_S
     while True:
         table = probe.broker_runtime(settings.replica.address) or {}
-        if int(table.get("durableIndex", 0)) >= commit_index:
+        # The durable index alone may count entries of a deposed leader.
+        if min(int(table.get(key, 0)) for key in ("durableIndex", "commitIndex")) >= commit_index:
             return
         if time.monotonic() > deadline:
             raise CommandError(f"{settings.replica_id} is too far behind its leader")

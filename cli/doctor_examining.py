@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from broker.config import GROUP_SETTINGS
-from cli.cluster.probe import read_settings
+from cli.cluster.probe import member_addresses, read_settings
 from cli.doctor_diagnosis import Finding, Members, Observation, Routes, diagnose
 from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
@@ -191,9 +191,7 @@ async def _group_settings(remoting: RemotingClient, address: str) -> dict[str, s
 
 def _members(observation: Observation) -> dict[str, str]:
     """Returns who belongs to a replica's group, as it says: names by address."""
-    text = (observation.table or {}).get("raftMembers", "")
-    pairs = (part.partition("=")[::2] for part in text.split(";") if "=" in part)
-    return {address: name for name, address in pairs}
+    return {address: name for name, address in member_addresses(observation.table or {}).items()}
 
 
 async def _differences(

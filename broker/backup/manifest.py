@@ -3,6 +3,8 @@
 BACKUP/GROUP/backup.json     what this module describes; written last
 BACKUP/GROUP/log/            segments of the CommitLog, as a replica has them
 BACKUP/GROUP/snapshots/      copies of the state, each with its manifest
+BACKUP/GROUP/staging/        files of a backup in progress
+BACKUP/GROUP/LOCK            locked while a backup is in progress
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         configuration: Who belonged to the group.
         first_index, last_index, last_term: What the log holds.
         log_end: Physical offset behind it.
-        segments: What each segment was copied from, by name.
+        segments: The segments of the backup by name, each with the file it was copied from.
     """
 
     version: int = VERSION

@@ -7,22 +7,24 @@ replicas for its own.
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from pathlib import Path
 
 from broker.backup.manifest import Manifest, read_manifest
-from broker.backup.taking import BackupError
+from broker.backup.taking import STAGING, BackupError, copy_file, copy_snapshot
 from broker.config import BrokerConfig
-from broker.disk.joining import DATA_NAMES, Joining, write_joining
+from broker.disk.joining import DATA_NAMES, JOIN_FILE, Joining, write_joining
 from broker.replicated.messages_command import HEAD
 from broker.replicated.state_machine import messages_of
 from dledger.errors import CorruptRecordError
-from dledger.private_files import hand_over, narrow
+from dledger.private_files import hand_over
 from dledger.remoting.members import GroupConfiguration, GroupMember
 from store.durable import make_directory, sync_directory
 from store.files import OsFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import StoreConfig
+from store.log.segment import parse_segment_name
 from store.log.vote_file import Vote, save_vote
 from store.state.lmdb_env import store_errors
 from store.state.snapshots import Snapshots
@@ -46,7 +48,8 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
         BackupError: There is no backup, the directory holds data, or the time is too early.
         StoreError: The backup is damaged, or a disk is full or fails.
 
-    Durability: synced on return. After an error the directory is as it was.
+    Durability: synced on return. After an error the directory holds no data. The log is moved into
+    place last, so a replica cannot start from a partly copied one.
     """
     manifest = read_manifest(backup)
     if manifest is None:
@@ -60,42 +63,69 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
     except BaseException as error:
         for name in DATA_NAMES:
             shutil.rmtree(directory / name, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            (directory / JOIN_FILE).unlink()
         if isinstance(error, CorruptRecordError):
             raise BackupError(f"{backup} is damaged: {error.reason.value}") from error
         raise
+    finally:
+        shutil.rmtree(directory / STAGING, ignore_errors=True)
     return manifest
 
 
 def _restore(manifest: Manifest, backup: Path, config: BrokerConfig, until_ms: int | None) -> None:
     directory = config.data_directory
+    staging = directory / STAGING
     is_new = not directory.exists()
     with store_errors(directory):
-        make_directory(directory)
-        shutil.copytree(backup / "snapshots", directory / "snapshots")
-        shutil.copytree(backup / "log", directory / "log")
-        narrow(directory / name for name in DATA_NAMES)  # it may be an earlier version's backup
-        save_vote(OsFileSystem(), directory / "log", Vote(manifest.last_term + 1, None))
-    # Reads all of it, and syncs what it has read.
-    log = CommitLog.open(directory / "log", StoreConfig(segment_bytes=config.store.segment_bytes))
+        shutil.rmtree(staging, ignore_errors=True)
+        _copy(manifest, backup, staging)
+        save_vote(OsFileSystem(), staging / "log", Vote(manifest.last_term + 1, None))
+    # Without a durable mark, opening checks every record.
+    log = CommitLog.open(staging / "log", StoreConfig(segment_bytes=config.store.segment_bytes))
     try:
         if log.last_index < manifest.last_index:  # it was cut where it is damaged
             raise BackupError(f"{backup / 'log'} is damaged behind entry {log.last_index}")
+        snapshots = Snapshots(staging / "snapshots")
         if until_ms is not None:
-            _cut(log, Snapshots(directory / "snapshots", keep=1 << 30), until_ms)
+            _cut(log, snapshots, until_ms)
+        if not _keep_newest_usable(snapshots, log) and log.first_index > 1:
+            raise BackupError(f"the state in {backup / 'snapshots'} is missing or damaged")
         last_index, last_term = log.last_index, log.last_term
     finally:
         log.close()
-    snapshots = Snapshots(directory / "snapshots")
-    newest = snapshots.newest
-    snapshots.keep_only(lambda info: info == newest)
-    if newest is not None and not snapshots.verify(newest.applied_index):
-        raise BackupError(f"the state in {backup / 'snapshots'} is damaged")
     write_joining(directory, _new_life(manifest, config, last_index, last_term))
     with store_errors(directory):
+        for name in ("snapshots", "log"):
+            (staging / name).rename(directory / name)
+            sync_directory(directory)
         for path in [directory] if is_new else [directory / name for name in DATA_NAMES]:
             if path.exists():
                 hand_over(path)
         sync_directory(directory)
+
+
+def _copy(manifest: Manifest, backup: Path, staging: Path) -> None:
+    """Copies the snapshots, and the segments that the manifest lists."""
+    make_directory(staging / "snapshots")
+    make_directory(staging / "log")
+    for path in backup.glob("snapshots/*"):
+        if path.name.isdigit():
+            copy_snapshot(path, staging / "snapshots" / path.name)
+    for name in manifest.segments:
+        path = backup / "log" / name
+        if parse_segment_name(name) is None or not path.exists():
+            raise BackupError(f"{backup} is damaged: the segment {name!r} is missing")
+        copy_file(path, staging / "log" / name)
+
+
+def _keep_newest_usable(snapshots: Snapshots, log: CommitLog) -> bool:
+    """Keeps only the newest intact snapshot that matches the log. Returns whether there is one."""
+    snapshots.keep_only(lambda info: log.term_at(info.applied_index) == info.applied_term)
+    while (newest := snapshots.newest) is not None and not snapshots.verify(newest.applied_index):
+        pass  # `verify` has removed it
+    snapshots.keep_only(lambda info: info == newest)
+    return newest is not None
 
 
 def _new_life(manifest: Manifest, config: BrokerConfig, last_index: int, last_term: int) -> Joining:

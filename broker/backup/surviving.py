@@ -46,4 +46,6 @@ def back_up_survivor(
 def last_written_s(config: BrokerConfig) -> float:
     """Returns when a replica has written to its log last, in seconds since 1970."""
     with os.scandir(config.data_directory / "log") as entries:
-        return max(entry.stat().st_mtime for entry in entries if entry.name.isdigit())
+        return max(
+            (entry.stat().st_mtime for entry in entries if entry.name.isdigit()), default=0.0
+        )

@@ -126,6 +126,12 @@ def broker_runtime(address: str, *, timeout_s: float = 1.0) -> dict[str, str] | 
     return {str(name): str(value) for name, value in table.items()}
 
 
+def member_addresses(table: Mapping[str, str]) -> dict[str, str]:
+    """Returns the addresses of a group's members by id, from a replica's runtime information."""
+    parts = table.get("raftMembers", "").split(";")
+    return dict(part.partition("=")[::2] for part in parts if "=" in part)
+
+
 def look_at(address: str, *, timeout_s: float = 1.0) -> tuple[dict[str, str] | None, str]:
     """Returns what a replica says about itself, or None and why it did not let us look, if so."""
     try:

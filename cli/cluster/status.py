@@ -194,9 +194,7 @@ def ask_replica(question: ReplicaQuestion, timeout_s: float) -> ReplicaStatus:
         serving=table.get("raftServing", "").lower() == "true",
         member=table.get("raftMember"),
         incarnation=_number(table.get("raftIncarnation")),
-        members=dict(
-            part.partition("=")[::2] for part in table.get("raftMembers", "").split(";") if part
-        ),
+        members=probe.member_addresses(table),
         grpc_address=table.get("grpcAddress") or None,
         certificate_days=_number(table.get("certificateDaysLeft")),
     )

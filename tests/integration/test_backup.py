@@ -3,15 +3,18 @@
 import asyncio
 import contextlib
 import os
+from functools import partial
 
 import pytest
 
 from broker.backup.restoring import restore_replica
 from broker.backup.taking import BackupError, take_backup
+from broker.disk import stores
 from dledger.codes import RequestCode
 from dledger.message import decode_run
 from dledger.remoting.headers import UpdateConsumerOffsetHeader
 from dledger.remoting.members import decode_group_configuration
+from store.log.config import StoreConfig
 from tests.support.brokers import (
     SeenBroker,
     TestClient,
@@ -92,6 +95,22 @@ def test_a_new_group_has_everything_that_was_acknowledged_before(tmp_path):
                 await send(client, 80, 81)
                 assert len(await bodies(client)) == 81
                 assert len(await bodies(other)) == 90
+
+    asyncio.run(run())
+
+
+def test_with_async_flush_the_backup_has_entries_that_are_not_synced_yet(tmp_path, monkeypatch):
+    monkeypatch.setattr(stores, "StoreConfig", partial(StoreConfig, flush_interval_ms=60_000))
+    store = {"flush": "async", "segment_bytes": 1 << 20, "disk_free_min_bytes": 1}
+
+    async def run():
+        async with single_broker(tmp_path / "old", store=store) as (broker, client):
+            await client.create_topic("t", 1)
+            await send(client, 0, 20)
+            await back_up(broker, client, tmp_path / "backup")
+            assert broker.log.synced_index < broker.log.durable_index
+        async with restored_group(tmp_path / "new", tmp_path / "backup", 1) as (_, other):
+            assert await bodies(other) == [b"%d" % number for number in range(20)]
 
     asyncio.run(run())
 
