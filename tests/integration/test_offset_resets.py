@@ -319,3 +319,49 @@ async def test_groups_that_are_not_there_are_moved_and_cloned(tmp_path):
         output, _ = await process.communicate()
         assert process.returncode == 0
         assert b'"consumer_offset": 0' in output or b'"consumer_offset":0' in output
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("queue_messages_max", [5, 1000], ids=["full", "not full"])
+async def test_resume_discards_messages_skipped_by_a_reset(tmp_path, ordered, queue_messages_max):
+    async with cluster(tmp_path, count=1) as group:
+        await fill(group)
+        admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)
+        consumer = group.consumer(ordered=ordered, queue_messages_max=queue_messages_max)
+        consumer.pause()
+        async with admin, consumer, group.producer() as producer:
+            await until(lambda: prefetched(consumer) == 40, "the backlog is prefetched")
+            await admin.reset_offsets("cg", "t", "latest")
+            consumer.resume()
+            sending = producer.send(Message("t", b"new"))
+            assert (await consumer.poll(20)).body == b"new"
+            await sending
+
+
+async def test_a_consumer_with_a_full_buffer_follows_a_reset(tmp_path):
+    async with cluster(tmp_path, count=1) as group:
+        await fill(group)
+        admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)
+        async with admin, group.consumer(queue_messages_max=5) as consumer:
+            await until(lambda: prefetched(consumer) == 40, "the backlog is prefetched")
+            await admin.reset_offsets("cg", "t", "latest")
+            await until(lambda: prefetched(consumer) == 0, "the backlog is discarded")
+            async with group.producer() as producer:
+                await producer.send(Message("t", b"new"))
+            assert (await consumer.poll(20)).body == b"new"
+
+
+async def test_resume_delivers_prefetched_messages_while_the_broker_is_down(tmp_path):
+    async with cluster(tmp_path, count=1) as group:
+        await fill(group)
+        consumer = group.consumer(queue_messages_max=5)
+        consumer.pause()
+        async with consumer:
+            await until(lambda: prefetched(consumer) == 40, "the backlog is prefetched")
+            await group.brokers.popitem()[1].stop()
+            consumer.resume()
+            assert (await consumer.poll(20)).body == b"0"
+
+
+def prefetched(consumer):
+    return sum(window.unfinished_count for window in consumer.reader._queues.windows.values())

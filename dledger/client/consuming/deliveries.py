@@ -36,6 +36,7 @@ class Deliveries:
         *,
         line: OrderedLine[Delivery] | None,
         lost: Callable[[ProcessQueue], None],
+        check_resets: Callable[[Callable[[], None]], None],
         wall_ms: Callable[[], int],
         local: LocalRedelivery,
         broker: BrokerRedelivery | None,
@@ -46,6 +47,8 @@ class Deliveries:
         Args:
             line: If ordered: what waits behind the message in hand.
             lost: Told on the loop of a window that lost its lock.
+            check_resets: Called on the loop after `resume`. Drops the windows whose offsets were
+                reset, then calls its argument.
             wall_ms: Tells the time.
             local: How long a message waits that failed and stays here.
             broker: Hands failed messages back; None if they stay here.
@@ -53,6 +56,7 @@ class Deliveries:
         """
         self._line = line
         self._lost = lost
+        self._check_resets = check_resets
         self._wall_ms = wall_ms
         self._local = local
         self._broker = broker
@@ -65,6 +69,7 @@ class Deliveries:
         self._stopping = False
         self._paused = False
         self._shut = False  # one of these: what handing out looks at
+        self._reset_checks: deque[None] = deque()  # one per pending check; delivery waits for all
 
     def __repr__(self) -> str:
         return f"<Deliveries ready={len(self._ready)} stopping={self._stopping}>"
@@ -89,12 +94,19 @@ class Deliveries:
         self._paused = self._shut = True
 
     def resume(self) -> None:
-        """Hands out messages again."""
+        """Resumes delivery, after discarding prefetched messages that an offset reset skipped."""
+        if self._paused and self._loop is not None:
+            self._reset_checks.append(None)
+            self._call_soon(self._check_resets, self._reset_check_done)
         self._paused = False
         self._shut = False
         if self._stopping:  # since when, another thread knows
             self._shut = True
         self._call_soon(self._something_ready.set)
+
+    def _reset_check_done(self) -> None:
+        self._reset_checks.pop()
+        self._something_ready.set()
 
     def close(self) -> None:
         """Offers nothing again. Loop only."""
@@ -111,6 +123,11 @@ class Deliveries:
     def is_paused(self) -> bool:
         """Whether messages wait for `resume`."""
         return self._paused
+
+    @property
+    def is_delivering(self) -> bool:
+        """Whether messages are handed out: not stopping, paused or checking for a reset."""
+        return not (self._shut or self._reset_checks)
 
     @property
     def unacknowledged(self) -> int:
@@ -149,7 +166,7 @@ class Deliveries:
 
     def take_nowait(self) -> Delivery | None:
         """Takes the next message, if one is there."""
-        while not self._shut:
+        while not (self._shut or self._reset_checks):
             try:
                 delivery = self._ready.popleft()
             except IndexError:
@@ -189,7 +206,7 @@ class Deliveries:
         """Waits until a message may be there; `False` after the timeout or when stopping."""
         try:
             async with asyncio.timeout(timeout_s):
-                while (self._paused or not self._ready) and not self._stopping:
+                while not (self.is_delivering and self._ready) and not self._stopping:
                     self._something_ready.clear()
                     await self._something_ready.wait()
         except TimeoutError:
@@ -248,9 +265,11 @@ class Deliveries:
 
         It comes again here, soon. If that ends in the same way, it has failed as in a handler.
         """
-        if delivery.is_open:
-            delivery.is_open = False
-            self._call_soon(self._judge_silence, delivery)
+        self._retry(delivery, "an exception ended the loop that had it")
+
+    def abandon(self, delivery: Delivery) -> None:
+        """End a delivery without evidence of success or failure; retry as `fail_silently` does."""
+        self._retry(delivery, "its iterator ended without `break`; commit() would acknowledge it")
 
     def give_back(self, delivery: Delivery) -> None:
         """Ends a delivery: its owner has gone, and the message comes again at once."""
@@ -292,9 +311,14 @@ class Deliveries:
                 self._ready.append(following)
                 self._call_soon(self._something_ready.set)
 
-    def _judge_silence(self, delivery: Delivery) -> None:
+    def _retry(self, delivery: Delivery, cause: str) -> None:
+        if delivery.is_open:
+            delivery.is_open = False
+            self._call_soon(self._schedule_retry, delivery, cause)
+
+    def _schedule_retry(self, delivery: Delivery, cause: str) -> None:
         rejection = delivery.message.rejection
-        reason = Rejection(reason="an exception ended the loop that had it")
+        reason = Rejection(reason=cause)
         if rejection is None and delivery.ended is None and not delivery.message.reconsume_times:
             self._note_end(delivery, success=False)
             self._offer_later(delivery, reason)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
@@ -95,6 +95,7 @@ class GroupReader:
         self.deliveries = make(
             line=self._line,
             lost=self._lost,
+            check_resets=self._check_resets,
             wall_ms=session.wall_ms,
             local=LocalRedelivery(config.redelivery_min_s, config.redelivery_max_s),
             broker=self._broker_redelivery,
@@ -249,6 +250,15 @@ class GroupReader:
 
     def _lost(self, window: ProcessQueue) -> None:
         self._queues.forget(window)
+
+    def _check_resets(self, done: Callable[[], None]) -> None:
+        async def check() -> None:
+            try:
+                await self._queues.follow_resets()
+            finally:
+                done()
+
+        self._tasks.spawn(check(), f"check resets {self.group}")
 
     def _moved(self, _connection: ClientConnection, command: Command) -> None:
         """A broker says, unasked, where the group is to go on."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -19,7 +20,7 @@ from dledger.client.consuming.ordering import OrderedLine, QueueLocks
 from dledger.client.consuming.process_queue import UNKNOWN, ProcessQueue
 from dledger.client.consuming.puller import Puller
 from dledger.client.retry import backoff_s
-from dledger.client.tasks import log_failure
+from dledger.client.tasks import log_failure, side_by_side
 from dledger.codes import ONLY_HIGHER
 from dledger.errors import DLedgerError
 from dledger.lifetime import start_task
@@ -33,6 +34,9 @@ _PULL_FAILURE_MIN_S = 0.05
 _PULL_FAILURE_MAX_S = 3.0
 _CLOSE_COMMIT_S = 5.0
 _HAND_PAUSE_S = 0.01
+_RESET_CHECK_INTERVAL_S = 1.0  # while a window is full
+_RESET_CHECK_TIMEOUT_S = 2.0
+_UNUSED_TAG = "dledger-reset-check"
 
 
 class HeldQueues:
@@ -276,7 +280,7 @@ class HeldQueues:
         while not window.dropped:
             self._deliveries.apply_finished()
             if window.is_full:
-                await asyncio.sleep(_FLOW_PAUSE_S)
+                await self._wait_for_capacity(window)
                 continue
             try:
                 result = await self._puller.pull(
@@ -309,6 +313,54 @@ class HeldQueues:
                 self._deliveries.offer(window, fresh)
             elif window.next_offset == before and result.status is not PullStatus.NO_NEW_MESSAGE:
                 await asyncio.sleep(_FLOW_PAUSE_S)  # told to ask again at once, to no avail
+
+    async def _wait_for_capacity(self, window: ProcessQueue) -> None:
+        """Waits while a window is full, and checks for an offset reset at intervals."""
+        loop = asyncio.get_running_loop()
+        check_at = loop.time() + _RESET_CHECK_INTERVAL_S
+        while window.is_full and not window.dropped:
+            if loop.time() >= check_at:
+                await self._follow_reset(window)
+                check_at = loop.time() + _RESET_CHECK_INTERVAL_S
+            await asyncio.sleep(_FLOW_PAUSE_S)
+            self._deliveries.apply_finished()
+
+    async def follow_resets(self) -> None:
+        """Drops the prefetched messages of all queues whose offset was reset.
+
+        The messages of a broker that does not respond in time are kept.
+        """
+        self._deliveries.apply_finished()
+        windows = [window for window in self.windows.values() if window.unfinished_count]
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_RESET_CHECK_TIMEOUT_S):
+                await side_by_side([partial(self._follow_reset, window) for window in windows])
+
+    async def _follow_reset(self, window: ProcessQueue) -> None:
+        """Restarts a queue at its new offset if the group's offset was reset.
+
+        Brokers report a reset in the response to a pull. This pull filters by an unused tag, so
+        that it transfers no messages, and does not advance the window.
+        """
+        if not self.offsets.are_shared:
+            return
+        queue = window.queue
+        version = self._subscriptions[queue.topic].version
+        try:
+            result = await self._puller.pull(
+                queue,
+                window.next_offset,
+                Subscription(queue.topic, _UNUSED_TAG, (_UNUSED_TAG,), version),
+                count_max=1,
+                bytes_max=1,
+                suspend_s=0,
+                has_unfinished=True,
+            )
+        except DLedgerError as error:
+            logger.debug("reset check failed queue=%s error=%s", queue, error)
+            return
+        if result.status is PullStatus.OFFSET_ILLEGAL and not window.dropped:
+            await self.restart_at(window, result.next_offset)
 
     def _retried(
         self, window: ProcessQueue, messages: list[ReceivedMessage]
