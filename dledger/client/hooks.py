@@ -15,6 +15,9 @@ It may as well return a context manager.
 Several are entered in their order. One that takes a handler's exception for its own has the message
 count as processed. Without hooks all this costs nothing.
 
+If a hook raises for several received messages, it runs again on each of them alone, with the
+original body. Only the messages for which it raises again have failed.
+
 Instrumentation adds hooks to `EVERYWHERE`: then all clients that are made later have them.
 """
 
@@ -26,6 +29,7 @@ import logging
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Any, Final
 
 from dledger.client.results import SendResult
@@ -162,13 +166,34 @@ def around(hooks: Sequence[HandleHook], work: Incoming) -> Iterator[None]:
         yield
 
 
-def hand_over(
+def run_receive_hooks(
     hooks: Sequence[HandleHook], messages: Sequence[ReceivedMessage], group: str, client_id: str
-) -> None:
-    """Runs hooks for messages that are about to be given to the program."""
-    work = Incoming(messages=messages, group=group, client_id=client_id, has_handler=False)
-    with around(hooks, work):
-        pass
+) -> Iterator[tuple[ReceivedMessage, Exception | None]]:
+    """Runs hooks on messages that `receive` or `pull` is about to return.
+
+    The hooks first run once on all messages. If that fails, the bodies are restored and the hooks
+    run on each message alone, as far as the caller iterates.
+
+    Yields:
+        Each message in order, with the exception that its hooks raised, or None.
+    """
+
+    def run(batch: Sequence[ReceivedMessage]) -> Exception | None:
+        work = Incoming(messages=batch, group=group, client_id=client_id, has_handler=False)
+        try:
+            with around(hooks, work):
+                return None
+        except Exception as error:
+            return error
+
+    bodies = [message.body for message in messages]
+    error = run(messages)
+    if error is None or len(messages) == 1:
+        yield from zip(messages, repeat(error))
+        return
+    for message, body in zip(messages, bodies, strict=True):
+        message.body = body
+        yield message, run([message])
 
 
 def _manager(found: Around) -> AbstractContextManager[object]:

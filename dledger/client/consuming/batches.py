@@ -21,12 +21,19 @@ class Batch:
     deliveries: list[Delivery]
     message: list[ReceivedMessage]
 
+    def split(self) -> None:
+        """Marks the messages to be delivered one by one from now on."""
+        for delivery in self.deliveries:
+            window = delivery.window
+            window.singles_end = max(window.singles_end, delivery.message.queue_offset + 1)
+
 
 class Batches:
     """Gathers the batches of one worker, and ends their deliveries.
 
-    A batch is due when it is full, or some time after its first message was taken. What has failed
-    before comes alone: one message that always fails must not take others to the dead letters.
+    A batch is due when it is full, or some time after its first message was taken. The messages of
+    a failed batch are redelivered one by one, and only a failure of a single message counts as a
+    retry: a message that always fails must not take others to the dead-letter queue.
     """
 
     def __init__(
@@ -58,13 +65,14 @@ class Batches:
             delivery = deliveries.take_nowait()
             if delivery is None:
                 break
-            if delivery.message.reconsume_times and taken:
+            is_retry = delivery.is_retry
+            if is_retry and taken:
                 deliveries.give_back(delivery)
                 return self._complete()
             if not taken:
                 self._due_s = self._now_s() + self._wait_s
             taken.append(delivery)
-            if delivery.message.reconsume_times:
+            if is_retry:
                 return self._complete()
         if taken and (len(taken) == self._count_max or self._now_s() >= self._due_s):
             return self._complete()
@@ -94,7 +102,7 @@ class Batches:
             self._deliveries.give_back(delivery)
 
     def _complete(self) -> Batch | None:
-        if self._deliveries.is_stopping or self._deliveries.is_paused:
+        if not self._deliveries.is_delivering:
             self.give_up()
             return None
         taken, self._taken = self._taken, []
@@ -113,9 +121,12 @@ class Batches:
             self._deliveries.finish(delivery)
 
     def fail(self, batch: Batch, error: BaseException) -> None:
-        """Ends the deliveries: they failed, and come again one by one."""
-        for delivery in batch.deliveries:
-            self._deliveries.fail(delivery, error)
+        """Fails a single message; splits a larger batch and redelivers its messages at once."""
+        if len(batch.deliveries) == 1:
+            self._deliveries.fail(batch.deliveries[0], error)
+        else:
+            batch.split()
+            self.give_back(batch)
 
     def give_back(self, batch: Batch) -> None:
         """Ends the deliveries: their owner has gone, and they come again at once."""

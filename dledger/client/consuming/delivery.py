@@ -28,6 +28,12 @@ class Delivery:
     is_open: bool = False  # in somebody's hands: it still has its end before it
     packed: tuple[bytes, int] | None = None  # body and flags as they lay in the line, if changed
 
+    @property
+    def is_retry(self) -> bool:
+        """Whether the message has failed before, alone or in a batch. It then joins no batch."""
+        message = self.message
+        return message.reconsume_times > 0 or message.queue_offset < self.window.singles_end
+
     def unpack(self) -> None:
         """Inflates the body, which lay in the line as it is stored."""
         self.keep_body()

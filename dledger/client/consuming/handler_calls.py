@@ -67,8 +67,8 @@ class HandlerCalls(AsyncLifetime):
         """Hands messages to `handler` in lists, for bulk inserts, until `stop` or `close`.
 
         All of them are processed when the handler returns, but for those whose `nack` was called.
-        If it raises, all come again later, then one by one: so a message that fails each time ends
-        among the dead letters alone. Otherwise as `run`.
+        If it raises, the messages are redelivered at once, each in a list of its own. Only a
+        failure of such a list counts as a retry of its message. Otherwise as `run`.
 
         An `ordered` consumer hands over messages of one queue, as many as are there. After an
         exception or a `nack`, what is behind that message waits for it.

@@ -28,8 +28,7 @@ class OrderedBatches:
         if first is None:
             return None
         found = [first]
-        offset = first.message.queue_offset
-        if not first.message.reconsume_times and offset >= first.window.singles_end:
+        if not first.is_retry:
             found += self._deliveries.take_behind(first, self._count_max - 1)
         return Batch(found, [delivery.message for delivery in found])
 
@@ -53,13 +52,12 @@ class OrderedBatches:
             self._deliveries.finish_before(delivery, deliveries[number])
 
     def fail(self, batch: Batch, error: BaseException) -> None:
-        """Ends the deliveries: they failed, and come again one by one."""
-        first, last = batch.deliveries[0], batch.deliveries[-1]
-        if first is last:
-            self._deliveries.fail(first, error)
-            return
-        first.window.singles_end = last.message.queue_offset + 1
-        self.give_back(batch)
+        """Fails a single message; splits a larger batch and redelivers its messages at once."""
+        if len(batch.deliveries) == 1:
+            self._deliveries.fail(batch.deliveries[0], error)
+        else:
+            batch.split()
+            self.give_back(batch)
 
     def give_back(self, batch: Batch) -> None:
         """Ends the deliveries: their owner has gone, and they come again at once."""

@@ -16,7 +16,7 @@ from dledger.client.consuming.bodies import open_body
 from dledger.client.consuming.filters import Sql, Subscription, subscribe
 from dledger.client.consuming.offsets import Offsets, epoch_ms
 from dledger.client.consuming.puller import Puller
-from dledger.client.hooks import EVERYWHERE, HandleHook, hand_over
+from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
 from dledger.client.identity import client_credentials
 from dledger.client.results import PullResult
 from dledger.client.retry import Step, backoff_s, judge
@@ -66,8 +66,9 @@ class AsyncPullConsumer(AsyncLifetime):
             nameserver, tls, access_key, secret_key: As for `AsyncProducer`.
             consume_from: Position in a queue of which the group never committed an offset.
             consume_timestamp_ms: For `ConsumeFrom.TIMESTAMP`, in ms since the epoch.
-            hooks: Run for what `pull` returns. If one fails, the position stays before it; see
-                `dledger.client.hooks`.
+            hooks: Run on the messages that `pull` returns; see `dledger.client.hooks`. If a hook
+                raises for a message, `pull` returns the messages before it. The next `pull` raises
+                the exception and leaves the position at that message; `seek` skips it.
             config: Limits.
             clock: For tests.
 
@@ -285,15 +286,26 @@ class AsyncPullConsumer(AsyncLifetime):
             if self._closed:
                 return []
             raise
-        if self._hooks and found:
-            try:
-                hand_over(self._hooks, found, self.group, self._session.client_id)
-            except BaseException:
-                self._positions[queue] = found[0].queue_offset
-                raise
-        return found
+        return self._apply_hooks(queue, found) if self._hooks and found else found
 
     # --- inside -------------------------------------------------------------------------------
+
+    def _apply_hooks(
+        self, queue: MessageQueue, messages: list[ReceivedMessage]
+    ) -> list[ReceivedMessage]:
+        """Returns the messages before the first that fails in a hook, and seeks to that one."""
+        results = run_receive_hooks(self._hooks, messages, self.group, self._session.client_id)
+        try:
+            for count, (message, error) in enumerate(results):
+                if error is not None:
+                    if count == 0:
+                        raise error
+                    self._positions[queue] = message.queue_offset
+                    return messages[:count]
+        except BaseException:
+            self._positions[queue] = messages[0].queue_offset
+            raise
+        return messages
 
     async def _pull(
         self, queue: MessageQueue, subscription: Subscription, count_max: int, limit_s: float

@@ -21,7 +21,8 @@ from dledger.client.consuming.subscription_check import (
     look_for,
     wire,
 )
-from dledger.client.hooks import EVERYWHERE, HandleHook, hand_over
+from dledger.client.handlers import FailureLog
+from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
 from dledger.client.identity import client_credentials
 from dledger.client.retry import backoff_s
 from dledger.clock import Clock, SystemClock
@@ -87,8 +88,8 @@ class AsyncSimpleConsumer(AsyncLifetime):
             nameserver, tls, access_key, secret_key: As for `AsyncProducer`.
             consume_from: Where the group begins in a queue it has never been in: `EARLIEST` or
                 `LATEST`.
-            hooks: Run for what `receive` returns. If one fails, the messages come again; see
-                `dledger.client.hooks`.
+            hooks: Run on the messages that `receive` returns; see `dledger.client.hooks`. A message
+                for which a hook raises is logged, left out, and redelivered after `invisible_s`.
             config: Limits.
             clock: For tests.
 
@@ -111,6 +112,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
             credentials=client_credentials(access_key, secret_key),
         )
         self._hooks = (*EVERYWHERE.handle, *hooks)
+        self._failures = FailureLog(group)
         self._consume_from = consume_from
         self._offsets = Offsets(self._session)
         self._beginnings = Beginnings(self._session, group, consume_from, 0)
@@ -211,14 +213,11 @@ class AsyncSimpleConsumer(AsyncLifetime):
         _check(invisible_s, wait_s)
         self._session.check_open()
         try:
-            found = await self._receive(max_messages, invisible_s, wait_s)
+            return await self._receive(max_messages, invisible_s, wait_s)
         except DLedgerError:
             if self._closed:
                 return []
             raise
-        if self._hooks and found:
-            hand_over(self._hooks, found, self.group, self._session.client_id)
-        return found
 
     async def wait_messages(self, wait_s: float = 20.0) -> bool:
         """Waits until there is something to receive, but takes nothing.
@@ -253,6 +252,8 @@ class AsyncSimpleConsumer(AsyncLifetime):
         hint: Source | None = None
         while True:
             found, error = await self._pop_once(max_messages, invisible_s, hint, give_up)
+            if found and self._hooks:
+                found = self._apply_hooks(found)
             if found:
                 return found
             if error is None:
@@ -387,6 +388,17 @@ class AsyncSimpleConsumer(AsyncLifetime):
             if found:
                 return found, None
         return [], forbidden or (None if answered else last)
+
+    def _apply_hooks(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+        """Returns the messages that pass the hooks; the others stay unacknowledged."""
+        passed = []
+        client_id = self._session.client_id
+        for message, error in run_receive_hooks(self._hooks, messages, self.group, client_id):
+            if error is None:
+                passed.append(message)
+            else:
+                self._failures.note(message, error)
+        return passed
 
     def _is_wanted(self, message: ReceivedMessage, subscription: Subscription) -> bool:
         """Tests the tag itself; one that only has the same hash does not come again."""
