@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from cli.console import say, say_json, say_table
-from cli.doctor_diagnosis import Level, worst
+from cli.doctor_diagnosis import Finding, Level, worst
 from cli.errors import CommandError, ExitCode
 from cli.options import (
     DEFAULT_DATA,
@@ -58,12 +58,20 @@ def doctor(
     else:
         rows = [[_SHOWN[f.level], f.check, f.text] for f in findings]
         say_table(["", "check", "finding"], rows)
-        say("not healthy" if worst(findings) is Level.PROBLEM else "healthy")
+        say(_verdict(findings))
     if worst(findings) is Level.PROBLEM:
         raise typer.Exit(ExitCode.VIOLATION)
 
 
 # --- private ------------------------------------------------------------------------------------
+
+
+def _verdict(findings: Sequence[Finding]) -> str:
+    if worst(findings) is Level.PROBLEM:
+        return "not healthy"
+    if any(finding.check == "rights" for finding in findings):
+        return "unknown: no problem was found, but your user may not check every server"
+    return "healthy"
 
 
 async def _look(nameservers: Sequence[str], planned: Mapping[str, str]) -> Examination:

@@ -33,19 +33,23 @@ CHECKS: Final[Mapping[str, Check]] = {
     "nameserver": Check("one does not answer"),
     "brokers": Check("no nameserver knows a broker"),
     "quorum": Check(
-        "no majority answers, or a replica is silent and one more failure would leave none; "
-        "no replica is registered",
-        "a replica does not answer, but more failures can be survived; there are only two",
+        "no majority answers; a replica is silent or does not follow the leader, and one more "
+        "failure would leave no majority; no replica is registered",
+        "a replica is silent or does not follow the leader, but more failures can be survived; "
+        "there are only two",
     ),
     "leader": Check("a group has none; writes fail", "your user may not look at a replica"),
     "route": Check("a nameserver names another leader", "a nameserver does not know a follower"),
     "lag": Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
     "disk": Check("full; writes are refused", f"more than {DISK_USED_MAX:.0%} full"),
     "clocks": Check("", f"more than {CLOCK_APART_MAX_MS} ms apart"),
-    "versions": Check("", "replicas run different versions"),
+    "versions": Check("", "replicas run different versions, or a version is unknown"),
     "level": Check("", "never: it shows whether an upgrade is complete"),
     "certificates": Check("", f"one expires in less than {WARNING_DAYS} days"),
-    "settings": Check("replicas of a group have different values where they must agree"),
+    "settings": Check(
+        "replicas of a group have different values where they must agree",
+        "the settings of a replica could not be read",
+    ),
     "subscriptions": Check(
         "members of a consumer group subscribe to different things",
         "not all consumer groups could be checked",
@@ -127,7 +131,7 @@ def diagnose(
     *,
     unwelcome: Mapping[str, str] | None = None,
 ) -> list[Finding]:
-    """Returns findings, at least one for each check.
+    """Returns the findings. A check without any evidence has none.
 
     Args:
         nameservers: What each knows; None: it does not answer, or not us.
@@ -144,7 +148,12 @@ def diagnose(
         findings.append(Finding(check="quorum", level=Level.PROBLEM, text=text))
     for group in sorted({each.group for each in replicas}):
         members = [each for each in replicas if each.group == group]
-        findings += [*_quorum(group, members), *_lag(group, members), *_disks(group, members)]
+        findings += _quorum(group, members)
+        if not any(each.serves for each in members):
+            unseen = [*unseen, f"no leader of {group} was found"]
+        if all(each.table is None for each in members):
+            continue
+        findings += [*_lag(group, members), *_disks(group, members)]
         findings += [*_routes(group, members, nameservers), *_level(group, members)]
         findings += _settings(group, members)
     findings += [*_clocks(replicas), *_versions(replicas), *_certificates(replicas)]
@@ -183,22 +192,27 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     leader = max(leaders, key=lambda each: each.number("raftTerm"), default=None)
     silent = [each.name for each in members if not each.answers]
     learners = _learners(leader)
+    members = [each for each in members if not _is_removed(each, leader)]
     voters = [each for each in members if each.address not in learners]
+    detached = [each.name for each in voters if _is_detached(each, leader)]
     answering = sum(each.answers for each in voters)
+    available = answering - len(detached)
     needed = len(voters) // 2 + 1
     text = f"{group}: {answering} of {len(voters)} replicas answer"
     if len(voters) < len(members):
         text += f", {len(members) - len(voters)} more are catching up and do not count yet"
     if silent:
         text += f", silent: {', '.join(silent)}"
-    if answering < needed:
+    if detached and leader is not None:
+        text += f", not following {leader.name}: {', '.join(detached)}"
+    if available < needed:
         level = Level.PROBLEM
-    elif answering == len(voters):
+    elif available == len(voters):
         level = Level.WARNING if silent or len(voters) == 2 else Level.GOOD
         text += "; it stops when one of them is lost: add a third" if len(voters) == 2 else ""
     else:
         # One more failure, and it might be one too many.
-        level = Level.PROBLEM if answering == needed else Level.WARNING
+        level = Level.PROBLEM if available == needed else Level.WARNING
     yield Finding(check="quorum", level=level, text=text)
     refused = [each for each in members if each.refusal]
     for each in refused:
@@ -213,6 +227,19 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     else:
         text = f"{group}: {leader.name} leads in term {leader.number('raftTerm')}"
         yield Finding(check="leader", level=Level.GOOD, text=text)
+
+
+def _is_removed(replica: Observation, leader: Observation | None) -> bool:
+    """Returns whether a replica answers although the leader does not list it as a member."""
+    table = {} if leader is None else leader.table or {}
+    if replica.table is None or "raftVoters" not in table:
+        return False
+    return replica.name not in f"{table['raftVoters']};{table.get('raftLearners', '')}".split(";")
+
+
+def _is_detached(replica: Observation, leader: Observation | None) -> bool:
+    """Returns whether a replica answers clients but does not follow the group's leader."""
+    return leader is not None and (replica.table or {}).get("raftLeader") not in (None, leader.name)
 
 
 def _learners(leader: Observation | None) -> set[str]:
@@ -298,12 +325,12 @@ def _clocks(replicas: Sequence[Observation]) -> Iterable[Finding]:
 def _versions(replicas: Sequence[Observation]) -> Iterable[Finding]:
     versions: dict[str, list[str]] = {}
     for each in replicas:
-        if each.table is not None:
-            found = each.table.get("programVersion") or "unknown"
-            versions.setdefault(found, []).append(each.name)
-    if len(versions) > 1:
+        found = (each.table or {}).get("programVersion") or "unknown"
+        versions.setdefault(found, []).append(each.name)
+    if len(versions) > 1 or "unknown" in versions:
         shown = "; ".join(f"{v}: {', '.join(names)}" for v, names in sorted(versions.items()))
-        yield Finding(check="versions", level=Level.WARNING, text=f"versions differ: {shown}")
+        verb = "differ" if len(versions.keys() - {"unknown"}) > 1 else "are not all known"
+        yield Finding(check="versions", level=Level.WARNING, text=f"versions {verb}: {shown}")
     elif versions:
         text = f"all run version {next(iter(versions))}"
         yield Finding(check="versions", level=Level.GOOD, text=text)
@@ -345,7 +372,11 @@ def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         shown = "; ".join(f"{text} on {', '.join(names)}" for text, names in found.items())
         text = f"{group}: {name} must be the same on all replicas: {shown}"
         yield Finding(check="settings", level=Level.PROBLEM, text=text)
-    if values and not different:
+    unread = [each.name for each in members if each.table is not None and not each.settings]
+    if values and unread:
+        text = f"{group}: settings are unknown for {', '.join(unread)}"
+        yield Finding(check="settings", level=Level.WARNING, text=text)
+    elif values and not different:
         text = f"{group}: its replicas have the same settings where they must"
         yield Finding(check="settings", level=Level.GOOD, text=text)
 

@@ -34,8 +34,9 @@ class PeerQuestions:
         return [int(text) for text in told if text.isascii() and text.isdigit()]
 
     async def commit_index(self, replica_id: str) -> int | None:
-        """Returns what a replica knows to be committed; None without an answer."""
-        text = (await self._ask(replica_id)).get("commitIndex", "")
+        """Returns a leader's commit index; None if it does not respond or does not serve."""
+        table = await self._ask(replica_id)
+        text = table.get("commitIndex", "") if table.get("raftServing") == "true" else ""
         return int(text) if text.isascii() and text.isdigit() else None
 
     async def clock_ahead(self, replica_id: str, clock: Clock) -> tuple[float, float] | None:

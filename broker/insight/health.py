@@ -15,7 +15,7 @@ class LeaderQuestions(Protocol):
     """What is asked of the leader; `broker.group.questions.PeerQuestions` is one."""
 
     async def commit_index(self, replica_id: str) -> int | None:
-        """Returns what a replica knows to be committed; None without an answer."""
+        """Returns a leader's commit index; None if it does not respond or does not serve."""
         ...
 
 
@@ -46,7 +46,8 @@ class Health:
             return "leads, but does not serve at this moment"
         wanted = await self._questions.commit_index(leader)
         if wanted is None:
-            return f"the leader {leader} does not answer at {context.address_of(leader)}"
+            address = context.address_of(leader)
+            return f"the leader {leader} does not answer at {address}, or does not serve"
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CATCH_UP_S
         while raft.applied_index < wanted:

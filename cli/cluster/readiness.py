@@ -56,7 +56,7 @@ def _reason(table: dict[str, str], wanted: int | None) -> str:
         return "does not answer yet"
     if table.get("raftMember") != "voter":
         return "does not vote yet: it is catching up"
-    if wanted is None:
+    if wanted is None or not table.get("raftLeader"):
         return "its group has no leader"
     behind = wanted - int(table.get("appliedIndex", 0))
     return f"{behind} entries behind" if behind > 0 else ""

@@ -2,7 +2,9 @@
 
 from dataclasses import replace
 
+from cli import doctor
 from cli.doctor_diagnosis import Level, Observation, diagnose, worst
+from cli.doctor_examining import Examination
 
 NS = "ns:1"
 
@@ -187,3 +189,41 @@ def test_settings_that_whoever_leads_decides():
     assert "store.retention_hours" in text
     assert "72.0 on broker-a-0, broker-a-2; 1.0 on broker-a-1" in text
     assert "digest" not in text
+
+
+def test_a_replica_that_answers_but_does_not_follow_the_leader_does_not_count():
+    following = [replica(n, leader=not n, raftLeader="broker-a-0") for n in range(3)]
+    assert bad(following) == {}
+    found = bad([*following[:2], replica(2, raftLeader="")])
+    assert "not following broker-a-0: broker-a-2" in found["quorum", Level.PROBLEM]
+
+
+def test_a_removed_replica_that_still_runs_is_not_a_voter():
+    leader = replica(0, leader=True, raftVoters="broker-a-0;broker-a-1")
+    assert "2 of 2 replicas" in bad([leader, replica(1), replica(2)])["quorum", Level.WARNING]
+
+
+def test_nothing_is_reported_as_good_about_a_group_that_does_not_answer():
+    findings = diagnose(routes(), [replica(n, silent=True) for n in range(3)], {})
+    assert {f.check for f in findings if f.level is Level.GOOD} == {"nameserver"}
+
+
+def test_the_version_of_a_silent_replica_is_unknown():
+    found = bad([replica(0, leader=True), replica(1), replica(2, silent=True)])
+    assert "unknown: h:2" in found["versions", Level.WARNING]
+
+
+def test_settings_that_could_not_be_read_are_not_reported_as_equal():
+    first, *others = healthy()
+    replicas = [replace(first, settings={"store.retention_hours": "72.0"}), *others]
+    assert "unknown for broker-a-1, broker-a-2" in bad(replicas)["settings", Level.WARNING]
+
+
+def test_the_verdict_is_not_healthy_while_a_replica_could_not_be_checked(monkeypatch, capsys):
+    async def look(*_):
+        hidden = replace(replica(0, silent=True), refusal="no")
+        return Examination(nameservers=routes(), replicas=[hidden, replica(1), replica(2)])
+
+    monkeypatch.setattr(doctor, "_look", look)
+    doctor.doctor(nameserver=NS)
+    assert capsys.readouterr().out.splitlines()[-1].startswith("unknown: ")
