@@ -4,6 +4,8 @@
 # Clients run in the same network, since routes name the containers:
 #     docker compose -f deploy/compose.yaml run --rm cli topic create hello
 #     echo world | docker compose -f deploy/compose.yaml run --rm -T cli produce hello
+# After a change, `up` recreates all containers at once, which interrupts the service. To replace
+# them one at a time, see "Restart and upgrade" in docs/operations.md.
 name: dledger
 
 x-server: &server

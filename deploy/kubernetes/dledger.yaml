@@ -1,6 +1,8 @@
 # A broker group of three replicas and two nameservers: docs/operations.md.
 #     kubectl apply -f deploy/kubernetes/dledger.yaml
 #     kubectl -n dledger exec broker-a-0 -- dledger status
+# Applying a change restarts nothing. Replace the running pods with:
+#     deploy/kubernetes/rollout.py nameserver broker-a
 # Clients anywhere in the Kubernetes cluster:
 #     nameserver-0.nameserver.dledger.svc.cluster.local:9876;nameserver-1.nameserver.dledger.svc.cluster.local:9876
 apiVersion: v1
@@ -94,7 +96,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: dledger, app.kubernetes.io/component: nameserver}
 ---
-# A drained node takes one replica at a time: two of three always serve.
+# Node drains and rollout.py evict one replica at a time, so two of three keep serving.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -114,6 +116,7 @@ spec:
   serviceName: nameserver
   replicas: 2
   podManagementPolicy: Parallel
+  updateStrategy: {type: OnDelete}  # for the same reason as in broker-a
   selector:
     matchLabels: {app.kubernetes.io/name: dledger, app.kubernetes.io/component: nameserver}
   template:
@@ -175,10 +178,11 @@ metadata:
 spec:
   serviceName: broker-a
   replicas: 3
-  # All at once: the first one alone would never become ready. Updates still go one by one.
+  # Start all pods at once: a replica is not ready without a majority.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
-  minReadySeconds: 5
+  # With Parallel, RollingUpdate deletes a pod even while another is not ready, and ignores the
+  # disruption budget. That loses the majority: https://github.com/kubernetes/kubernetes/issues/96218
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: dledger, app.kubernetes.io/component: broker-a}
   template:
@@ -233,7 +237,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready is who votes and has caught up: only then the next replica is replaced.
+          # A replica is ready when it votes and has caught up. Evictions wait for that.
           readinessProbe:
             httpGet: {path: /ready, port: metrics}
             periodSeconds: 5

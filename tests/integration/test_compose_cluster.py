@@ -147,6 +147,9 @@ def test_a_killed_container_is_back_and_nothing_is_lost(containers):
     wait(lambda: replicas()[1] == [True] * 3, "the container is back")
     assert leader.first_process() != killed
     wait(leader.is_healthy, "and healthy")
+    # The two checks of the documented rolling upgrade.
+    assert leader.run("dledger", "replica", "wait").strip() == f"ready: {leader.name}"
+    wait(lambda: cli.run("dledger", "doctor", codes=(0, 4)).endswith("\nhealthy\n"), "healthy")
     read = cli.run(
         *("dledger", "consume", "hello", "--group", "g", "--from", "earliest", "--count", "2")
     )

@@ -100,3 +100,33 @@ def test_the_job_that_rebuilds_uses_the_volume_and_user_of_the_replicas_pod() ->
     [_, brokers] = [each for each in manifests() if each["kind"] == "StatefulSet"]
     pod = brokers["spec"]["template"]["spec"]["securityContext"]
     assert own["securityContext"].items() <= pod.items()
+
+
+def stateful_sets() -> dict[str, dict[str, Any]]:
+    sets = [each for each in manifests() if each["kind"] == "StatefulSet"]
+    return {each["metadata"]["name"]: each["spec"] for each in sets}
+
+
+@pytest.mark.parametrize("name", stateful_sets())
+def test_pods_start_together_and_are_never_replaced_by_the_controller(name: str) -> None:
+    spec = stateful_sets()[name]
+    # With OrderedReady, the first replica would wait forever for a majority.
+    assert spec["podManagementPolicy"] == "Parallel"
+    # With Parallel, RollingUpdate deletes a pod while one with a lower ordinal is not ready.
+    assert spec.get("updateStrategy") == {"type": "OnDelete"}
+
+
+@pytest.mark.parametrize("name", stateful_sets())
+def test_one_disruption_budget_limits_evictions_to_one_pod(name: str) -> None:
+    template = stateful_sets()[name]["template"]
+    labels = template["metadata"]["labels"].items()
+    budgets = [each["spec"] for each in manifests() if each["kind"] == "PodDisruptionBudget"]
+    [budget] = [each for each in budgets if each["selector"]["matchLabels"].items() <= labels]
+    assert budget["maxUnavailable"] == 1
+    assert "readinessProbe" in template["spec"]["containers"][0]
+
+
+def test_the_documented_rollout_covers_every_stateful_set() -> None:
+    command = f"deploy/kubernetes/rollout.py {' '.join(stateful_sets())}\n"
+    assert command in (DEPLOY / "kubernetes/dledger.yaml").read_text()
+    assert command in (DEPLOY.parent / "docs/operations.md").read_text()
