@@ -107,6 +107,10 @@ class AcknowledgedDeliveries(Deliveries):
         self._forget_this(delivery)
         super().fail_silently(delivery)
 
+    def abandon(self, delivery: Delivery) -> None:
+        """Leave the message open: the application will call `ack` or `nack`."""
+        self.finish(delivery)
+
     def give_back(self, delivery: Delivery) -> None:
         """Ends a delivery: its owner has gone, and the message comes again at once."""
         self._forget_this(delivery)

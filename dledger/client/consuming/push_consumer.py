@@ -21,11 +21,12 @@ from dledger.client.arguments import one_of
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig, nameserver_addresses
 from dledger.client.consuming.acks import AcknowledgedDeliveries
+from dledger.client.consuming.auto_ack import AsyncMessageIterator, TaskAcks
 from dledger.client.consuming.filters import Sql, subscribe_all
 from dledger.client.consuming.group_reader import GroupReader
 from dledger.client.consuming.handler_calls import HandlerCalls
 from dledger.client.consuming.handling import Handling, Hooked
-from dledger.client.consuming.hands import TaskHands, TaskMessages
+from dledger.client.consuming.loop_exit import loop_site
 from dledger.client.handlers import FailureLog
 from dledger.client.hooks import HandleHook
 from dledger.client.identity import client_credentials
@@ -132,7 +133,7 @@ class AsyncPushConsumer(HandlerCalls):
         self._deliveries = self._reader.deliveries
         self.failures = FailureLog(group)
         self.hooked = Hooked(hooks, self._deliveries, self.failures, self._session, group)
-        self._hands = TaskHands(self._deliveries, self.hooked)
+        self._acks = TaskAcks(self._deliveries, self.hooked)
         self._handling = Handling(self._deliveries, self.failures, self.hooked)
         self._started = False
         self._closed = False
@@ -220,7 +221,7 @@ class AsyncPushConsumer(HandlerCalls):
         await self._reader.close(is_idle=is_idle)
         self._deliveries.forget_open()
         await self._session.close()
-        self._hands.close()
+        self._acks.close()
 
     async def _loop_ends(self) -> None:
         self._deliveries.hurry()  # whoever could acknowledge something has ended
@@ -235,9 +236,9 @@ class AsyncPushConsumer(HandlerCalls):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Closes; without an exception, what this task has in hand counts as processed."""
+        """Closes; without an exception, a message left by `break` or `poll` is acknowledged."""
         if kind is None:
-            self._hands.finish_mine()
+            self._acks.on_consumer_exit()
         await super().__aexit__(kind, error, trace)
 
     # --- delivery -----------------------------------------------------------------------------
@@ -245,15 +246,18 @@ class AsyncPushConsumer(HandlerCalls):
     def __aiter__(self) -> AsyncIterator[ReceivedMessage]:
         """Iterates until `stop` or `close`; see `messages`."""
         self._check_started()
-        return TaskMessages(self._hands, None, sys._getframe(1))
+        return AsyncMessageIterator(self._acks, None, loop_site(sys._getframe(1)))
 
     def messages(self, *, idle_timeout_s: float | None = None) -> AsyncIterator[ReceivedMessage]:
         """Iterates over messages as they come.
 
-        A message counts as processed when the next one is asked for, when its task calls `commit`,
-        or when the `async with` block ends without an exception. After an exception in the loop's
-        body it does not, and comes again: here after `redelivery_min_s`, and if it fails once more
-        like one whose handler failed.
+        A message is acknowledged when the same iterator is asked for the next one, or when its task
+        calls `commit`. After `break` or `return`, it is also acknowledged when the task requests
+        another message or leaves `async with` without an exception.
+
+        In every other case the message is redelivered: first to this consumer after
+        `redelivery_min_s`, then like a message whose handler failed. This includes the last message
+        from `next`, `islice` or `zip`; call `commit` to acknowledge it.
 
         Args:
             idle_timeout_s: End when no message came for so long; by default only `stop` ends it.
@@ -262,7 +266,7 @@ class AsyncPushConsumer(HandlerCalls):
             ClientClosedError: Not started.
         """
         self._check_started()
-        return TaskMessages(self._hands, idle_timeout_s)
+        return AsyncMessageIterator(self._acks, idle_timeout_s)
 
     def poll(self, timeout_s: float) -> Coroutine[Any, Any, ReceivedMessage | None]:
         """Returns the next message or, after the timeout, `None`.
@@ -271,7 +275,7 @@ class AsyncPushConsumer(HandlerCalls):
         it could not be. A task that fails or is cancelled with a message in hand gives it back.
         """
         self._check_started()
-        return self._hands.poll(timeout_s)
+        return self._acks.poll(timeout_s)
 
     def ack(self, message: ReceivedMessage) -> bool:
         """Says that a message is processed, if the consumer was made with `manual_ack`.
@@ -331,7 +335,7 @@ class AsyncPushConsumer(HandlerCalls):
             On return the offsets are committed by a majority.
         """
         self._check_started()
-        self._hands.finish_mine()
+        self._acks.on_commit()
         return self._reader.commit()
 
     # --- looking ------------------------------------------------------------------------------

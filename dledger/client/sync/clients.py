@@ -11,11 +11,11 @@ from types import FrameType, TracebackType
 from typing import Any, Never, TypeVar, overload
 
 from dledger.client.config import PushConsumerConfig
+from dledger.client.consuming.auto_ack import MessageIterator, ThreadAcks, Unacked
 from dledger.client.consuming.batches import Batch, Batches
 from dledger.client.consuming.delivery import Delivery
 from dledger.client.consuming.handling import Source, check_handled
-from dledger.client.consuming.hands import Loop, ThreadHands
-from dledger.client.consuming.loops import asking_loop
+from dledger.client.consuming.loop_exit import LoopExit, loop_site
 from dledger.client.consuming.ordered_batches import OrderedBatches
 from dledger.client.consuming.push_consumer import AsyncPushConsumer
 from dledger.client.handlers import check_handler
@@ -54,7 +54,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         inner = AsyncPushConsumer(*args, **kwargs)
         super().__init__(f"consumer {inner.group}", inner)
         self._deliveries = inner.reader.deliveries
-        self._hands = ThreadHands(self._deliveries)
+        self._acks = ThreadAcks(self._deliveries)
         self._hooked = inner.hooked or None
         self._handling = Busy()
         self._closes_later = False
@@ -117,9 +117,9 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Closes; without an exception, what this thread has in hand counts as processed."""
+        """Closes; without an exception, a message left by `break` or `poll` is acknowledged."""
         if kind is None:
-            self._finish_hand()
+            self._acknowledge(Unacked.on_consumer_exit)
         self.close()
 
     def __iter__(self) -> Iterator[ReceivedMessage]:
@@ -249,7 +249,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
     def commit(self) -> None:
         """Commits what is processed, and with it what this thread has in hand."""
         self._loop.check_running()
-        self._finish_hand()
+        self._acknowledge(Unacked.on_commit)
         self._loop.run(self._inner.reader.commit())
 
     @property
@@ -281,8 +281,9 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         if self._closes_later:
             self._close_now()
 
-    def _finish_hand(self) -> None:
-        self._hands.hand.finish_all()
+    def _acknowledge(self, event: Callable[[Unacked], None]) -> None:
+        """Apply an event to this thread's messages, in a frame that `_is_interrupted` detects."""
+        event(self._acks.unacked)
 
     def _take(self, timeout_s: float | None) -> Delivery | None:
         """Takes the next message in this thread; only for waiting it needs the loop's."""
@@ -316,13 +317,13 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         return batch
 
     def _poll(self, timeout_s: float | None) -> ReceivedMessage | None:
-        hand = self._hands.hand
-        hand.finish_free()
+        unacked = self._acks.unacked
+        unacked.on_next_request()
         delivery = self._take_ready(timeout_s)
         if delivery is None:
             self._nothing_came()
             return None
-        hand.hold(delivery)
+        unacked.add_polled(delivery)
         return delivery.message
 
     def _work(
@@ -353,8 +354,8 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
                 handling.end(work)
 
 
-class _Messages(Loop):
-    """Messages one by one, for one `for` statement or for whoever calls `next`."""
+class _Messages(MessageIterator):
+    """The iterator of `PushConsumer`."""
 
     def __init__(self, consumer: PushConsumer, idle_timeout_s: float | None) -> None:
         super().__init__()
@@ -362,26 +363,21 @@ class _Messages(Loop):
         self._idle_timeout_s = idle_timeout_s
 
     def __iter__(self) -> _Messages:
-        """Returns an iterator that only this loop holds, so that its end can be seen."""
-        self._leave()
+        """Return a new iterator, which only the loop references and releases when it ends."""
+        self._end(LoopExit.BREAK)  # the loop continues where `next` stopped
         return _Messages(self._consumer, self._idle_timeout_s)
 
     def __next__(self) -> ReceivedMessage:
-        if not self._place:
-            self._place = asking_loop(sys._getframe(1))
-        if not self._place:
-            message = self._consumer._poll(self._idle_timeout_s)
-            if message is None:
-                raise StopIteration
-            return message
-        self._finish_current()
-        hand = self._consumer._hands.hand
-        hand.finish_free()
+        if self._unacked is None:  # before the first message
+            self._site = loop_site(sys._getframe(1))
+        self._ack_current()
+        unacked = self._consumer._acks.unacked
+        unacked.on_next_request()
         delivery = self._consumer._take_ready(self._idle_timeout_s)
         if delivery is None:
             self._consumer._nothing_came()
             raise StopIteration
-        self._keep(hand, delivery)
+        self._set_current(unacked, delivery)
         return delivery.message
 
 
@@ -391,7 +387,7 @@ _BUSY = frozenset(
     for method in (
         PushConsumer._work,
         PushConsumer._poll,
-        PushConsumer._finish_hand,
+        PushConsumer._acknowledge,
         _Messages.__next__,
     )
 )
