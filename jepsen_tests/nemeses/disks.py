@@ -24,8 +24,6 @@ from jepsen_tests.nemeses.base import (
 from jepsen_tests.nemeses.processes import stop_all
 
 _SYNCS = "fsync,fdatasync,msync"
-# By this the kernel syncs in the background, unseen by strace; refused, a thread calls the others.
-_BACKGROUND = "io_submit"
 _START_S = 20.0
 
 
@@ -39,8 +37,7 @@ class Tracer:
             HarnessError: It could not.
         """
         self.log = log
-        options = ["-qq", "-f", "-e", f"trace={calls},{_BACKGROUND}"]
-        options += ["-e", f"inject={calls}:{inject}", "-e", f"inject={_BACKGROUND}:error=EAGAIN"]
+        options = ["-qq", "-f", "-e", f"trace={calls}", "-e", f"inject={calls}:{inject}"]
         self._child = subprocess.Popen(
             ["strace", *options, "-o", str(log), "-p", str(pid)],  # noqa: S607
             stdin=subprocess.DEVNULL,
@@ -70,7 +67,7 @@ class Tracer:
         """Returns how many calls were tampered with."""
         with contextlib.suppress(OSError):
             lines = self.log.read_text(errors="replace").splitlines()
-            return sum("(INJECTED" in line and _BACKGROUND not in line for line in lines)
+            return sum("(INJECTED" in line for line in lines)
         return 0
 
     def delayed(self) -> int:

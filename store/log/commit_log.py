@@ -26,8 +26,6 @@ from store.log.config import StoreConfig
 from store.log.front import FrontRemoval, droppable
 from store.log.group_commit import GroupCommit
 from store.log.health import LogHealth
-from store.log.kernel_sync import KernelSync
-from store.log.kernel_worker import KernelSyncWorker
 from store.log.mark_file import DurableMark
 from store.log.members_file import load_members, save_members
 from store.log.reader import LogReader
@@ -104,7 +102,7 @@ class CommitLog:
             directory: Holds nothing else.
             config: Defaults if None.
             fs: The operating system's if None.
-            sync_worker: If None, the kernel, where it can sync in the background, or else a thread.
+            sync_worker: A thread if None.
             clock: For statistics only.
 
         Raises:
@@ -144,7 +142,7 @@ class CommitLog:
                 fs,
                 directory,
                 mark,
-                sync_worker or _sync_worker(fs, config, mark),
+                sync_worker or ThreadSyncWorker(),
                 clock,
                 async_delay_s=delay_s,
             )
@@ -590,10 +588,3 @@ class CommitLog:
                 segment.close()
             self._mark.close()
             self._lock.release()
-
-
-def _sync_worker(fs: FileSystem, config: StoreConfig, mark: DurableMark) -> SyncWorker:
-    if config.flush == "sync" and type(fs) is OsFileSystem:  # others may sync in their own way
-        with contextlib.suppress(OSError):
-            return KernelSyncWorker(KernelSync(mark.take_file()))
-    return ThreadSyncWorker()

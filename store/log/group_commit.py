@@ -65,20 +65,11 @@ class SyncBatch:
         self.epoch = 0
         self._group = group
 
-    @property
-    def single_file(self) -> int | None:
-        """The file whose sync is all that may block; None: there is more to do."""
-        return None if self.seals or self.is_directory_dirty else self.file
-
     def run(self) -> None:
         """Syncs sealed segments, then names, then the open segment, then raises the mark."""
         for seal in self.seals:
             seal.run()
         self._group.run_sync(self)
-
-    def finish(self, seconds: float) -> None:
-        """Raises the mark, once `single_file` was synced in so many seconds."""
-        self._group.synced(self, seconds)
 
 
 class GroupCommit:
@@ -277,23 +268,12 @@ class GroupCommit:
         if batch.file is not None:
             self._fs.sync(batch.file)
         ended = self._clock.monotonic()
-        self.synced(batch, ended - started)
+        self._mark.raise_to(batch.offset)
+        self.sync_count += 1
+        self.sync_seconds += ended - started
         if batch.seals or ended - self._mark_synced_at >= SYNC_INTERVAL_S:
             self._mark.sync()
             self._mark_synced_at = ended
-
-    def synced(self, batch: SyncBatch, seconds: float) -> None:
-        """Takes note that all files of a batch are synced."""
-        self._mark.raise_to(batch.offset)
-        self.sync_count += 1
-        self.sync_seconds += seconds
-
-    def take_mark(self) -> int | None:
-        """Returns the mark's file for a caller who syncs it, if there is something to sync."""
-        if not self._mark.is_dirty:
-            return None
-        self._mark_synced_at = self._clock.monotonic()
-        return self._mark.take_file()
 
     def idle(self) -> None:
         """Makes the mark durable when the log has come to rest."""

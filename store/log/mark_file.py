@@ -117,11 +117,6 @@ class DurableMark:
         self._fs.sync(self._file)
         self.is_dirty = False
 
-    def take_file(self) -> int:
-        """Returns the file for a caller who syncs it. If that fails, the mark claims too little."""
-        self.is_dirty = False
-        return self._file
-
     def close(self) -> None:
         """Closes the file."""
         self._fs.close(self._file)

@@ -23,15 +23,6 @@ class SyncWork(Protocol):
         """Does it; raises `OSError` or a `DLedgerError` if it failed."""
         ...
 
-    @property
-    def single_file(self) -> int | None:
-        """The file whose sync is all that may block; None: there is more to do."""
-        ...
-
-    def finish(self, seconds: float) -> None:
-        """Does the rest, once that file was synced in so many seconds; raises as `run`."""
-        ...
-
 
 class SyncSource(Protocol):
     """Where work comes from and results go."""
@@ -46,10 +37,6 @@ class SyncSource(Protocol):
 
     def idle(self) -> None:
         """Called on the worker's thread once nothing was to do for a moment; must not raise."""
-        ...
-
-    def take_mark(self) -> int | None:
-        """Returns a file that is to be synced beside the work, if one is. Instead of `idle`."""
         ...
 
 
@@ -82,14 +69,9 @@ class SyncWorker(Protocol):
 
 
 def run_work(work: SyncWork) -> DLedgerError | None:
-    """Runs work and returns how it failed."""
-    return attempt(work.run)
-
-
-def attempt(step: Callable[[], None]) -> DLedgerError | None:
-    """Returns how a step failed, every foreign error as `DiskFailureError`."""
+    """Run `work` and return its error, if any. An `OSError` becomes a `DiskFailureError`."""
     try:
-        step()
+        work.run()
     except OSError as error:
         return DiskFailureError(f"sync of the log failed: {error}; the replica must stop")
     except DLedgerError as error:
@@ -97,27 +79,12 @@ def attempt(step: Callable[[], None]) -> DLedgerError | None:
     return None
 
 
-class LoopSyncWorker:
-    """Reports to the asyncio loop that was running at the first `wake`."""
-
-    _loop: asyncio.AbstractEventLoop | None = None
-
-    def post(self, callback: Callable[[], None]) -> None:
-        """Calls back soon on the loop; at once where there is no loop (tools, tests)."""
-        if self._loop is None:
-            with contextlib.suppress(RuntimeError):
-                self._loop = asyncio.get_running_loop()
-        if self._loop is None:
-            callback()
-        else:
-            self._loop.call_soon(callback)
-
-
-class ThreadSyncWorker(LoopSyncWorker):
-    """One thread does everything."""
+class ThreadSyncWorker:
+    """Syncs in a thread and reports to the event loop that was running at the first `wake`."""
 
     def __init__(self, *, idle_after_s: float = 0.2) -> None:
         self._idle_after_s = idle_after_s
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._condition = threading.Condition()
         self._source: SyncSource | None = None
         self._thread: threading.Thread | None = None
@@ -146,6 +113,16 @@ class ThreadSyncWorker(LoopSyncWorker):
             self._urgent = self._urgent or delay_s <= 0
             if not self._running and (self._urgent or not self._delaying):
                 self._condition.notify_all()
+
+    def post(self, callback: Callable[[], None]) -> None:
+        """Calls back soon on the loop; at once where there is no loop (tools, tests)."""
+        if self._loop is None:
+            with contextlib.suppress(RuntimeError):
+                self._loop = asyncio.get_running_loop()
+        if self._loop is None:
+            callback()
+        else:
+            self._loop.call_soon(callback)
 
     def drain(self) -> DLedgerError | None:
         """Blocks until no work is running; returns the error of the work that failed."""

@@ -14,7 +14,6 @@ from dledger.message import (
     parse_offset_message_id,
 )
 from dledger.remoting.headers import SendMessageHeader
-from store.log import kernel_sync
 from tests.support.brokers import TestClient, single_broker
 from tests.support.clocks import HeldClock
 from tests.support.waiting import until
@@ -346,8 +345,7 @@ def single_broker_without_template(directory, **changes):
     return single_broker(directory, ready_topic="SELF_TEST_TOPIC", **changes)
 
 
-async def test_overload_is_answered_with_the_limit(tmp_path, monkeypatch):
-    monkeypatch.setattr(kernel_sync.platform, "machine", lambda: "one whose threads sync")
+async def test_overload_is_answered_with_the_limit(tmp_path):
     limits = {"pending_bytes_max": 7 * 1024 * 1024}
     async with single_broker(tmp_path, limits=limits) as (broker, client):
         await client.create_topic("t")
