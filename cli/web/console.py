@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 FORM_BYTES_MAX: Final = 8 * 1024 * 1024  # a message that is sent again, encoded
+FAILED_LOGIN_DELAY_S: Final = 1.0
 REFRESH: Final = "x-refresh"  # the page asks by itself
 # What was asked for is not there, as we say it and as brokers do.
 _ABSENT: Final = (NotFoundError, GroupNotFoundError, TopicNotFoundError, RouteNotFoundError)
@@ -99,8 +100,14 @@ class Console:
         """Returns whose browser asks; None if he has to log in first."""
         is_person = REFRESH not in request.headers
         session = self.sessions.find(request.cookies.get(self._cookie, ""), is_person=is_person)
+        if session is not None and session.viewer is not self._nobody:
+            if not await session.viewer.is_revoked():
+                return session
+            self.sessions.end_all(session.viewer)
+            await self._sweep()
+            return None
         if session is not None:
-            if session.viewer is not self._nobody or not await self._asks_for_users():
+            if not await self._asks_for_users():
                 return session
             self.sessions.end(session)  # the cluster has got users since
         if self._needs_users:
@@ -117,25 +124,25 @@ class Console:
             DLedgerError: Nobody could be asked.
         """
         async with self._log_ins:
-            if self._needs_users and not await self._asks_for_users():
-                text = "this cluster has no users yet, and strangers can reach this console"
-                raise NotAdmittedError(text)
+            if not await self._asks_for_users():  # it would accept any name and secret
+                raise NotAdmittedError("this cluster has no users yet, or cannot be reached")
             await self._sweep()
-            known = next((v for v in self.sessions.viewers() if v.is_of(credentials)), None)
-            if known is not None:
-                return self.sessions.open(known)
             viewer = Viewer(self.cluster, credentials)
             try:
                 await viewer.start()
-                refusal = await viewer.check()
-                if refusal:
-                    await asyncio.sleep(1.0)  # guessing takes its time
-                    raise NotAdmittedError(refusal)
-            except BaseException:
+                await viewer.authenticate()
+            except BaseException as error:
                 await viewer.close()
+                if isinstance(error, DLedgerError):
+                    await asyncio.sleep(FAILED_LOGIN_DELAY_S)
                 raise
-            self._viewers.add(viewer)
-            return self.sessions.open(viewer)
+            known = next((v for v in self.sessions.viewers() if v.is_of(credentials)), None)
+            if known is None:
+                self._viewers.add(viewer)
+                return self.sessions.open(viewer)
+            session = self.sessions.open(known)
+            await viewer.close()
+            return session
 
     async def log_out(self, session: Session) -> None:
         """Ends a session, and the connections of a user who has no other."""

@@ -79,6 +79,12 @@ class Sessions:
         """Logs out."""
         self._sessions.pop(session.id, None)
 
+    def end_all(self, viewer: Viewer) -> None:
+        """Ends every session of a viewer."""
+        self._sessions = {
+            key: each for key, each in self._sessions.items() if each.viewer is not viewer
+        }
+
     def viewers(self) -> set[Viewer]:
         """Returns whose questions are still wanted."""
         self._expire()

@@ -15,19 +15,30 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from cli.doctor_examining import examine
+from cli.doctor_examining import TIMEOUT_S, examine
 from cli.web.charts import History, Sample
 from cli.web.overview import Overview, make_overview
 from dledger.client.admin.partial import PartialAdmin
 from dledger.client.config import AdminConfig, SessionConfig
-from dledger.errors import BrokerResponseError, DLedgerError, NotAdmittedError
+from dledger.codes import RequestCode as Code
+from dledger.codes import ResponseCode
+from dledger.errors import (
+    BrokerResponseError,
+    ConnectFailedError,
+    DLedgerError,
+    NotAdmittedError,
+    NotPermittedError,
+)
 from dledger.lifetime import start_task
+from dledger.remoting.bodies import decode_cluster_info
 from dledger.remoting.client import RemotingClient
+from dledger.remoting.errors import response_error
 from dledger.tls.config import client_tls
 
 if TYPE_CHECKING:
     from dledger.access.credentials import Credentials
     from dledger.remoting.bodies.backlogs import Backlogs
+    from dledger.remoting.commands import Command
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +50,7 @@ SAMPLE_EVERY_S: Final = 30.0
 FRESH_S: Final = 10.0
 FIRST_S: Final = 8.0
 ASK_S: Final = 3.0
+RECHECK_S: Final = 4.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,6 +98,9 @@ class Viewer:
         self._looking: asyncio.Task[None] | None = None
         self._looked = asyncio.Event()
         self._wanted = asyncio.Event()  # somebody looks again
+        self._rechecking = asyncio.Lock()
+        self._recheck_at_s = 0.0
+        self._is_revoked = False
 
     def __repr__(self) -> str:
         return f"<Viewer {self.name or 'nobody'}>"
@@ -112,35 +127,63 @@ class Viewer:
         await self.admin.close()
         await self._remoting.close()
 
-    async def check(self) -> str:
-        """Returns why the cluster does not take this user, empty if it does.
+    async def authenticate(self) -> None:
+        """Returns only if a broker has accepted the user just now.
+
+        Connecting proves nothing: nameservers check a login only with the first request, if at
+        all, and an open connection outlives its user.
 
         Raises:
-            DLedgerError: Nobody could be asked.
+            NotAdmittedError: The user is unknown or disabled, or the secret is wrong.
+            DLedgerError: No broker could be asked.
         """
-        addresses = [*self._cluster.nameservers]
-        failure: DLedgerError | None = None
-        is_answered = False
+        response = await self._ask_any(self._cluster.nameservers, Code.GET_BROKER_CLUSTER_INFO)
+        groups = decode_cluster_info(response.body).brokers.values()
+        # Leaders (id 0) first: a follower may not have applied the latest change of users.
+        replicas = sorted(pair for group in groups for pair in group.addresses.items())
+        addresses = [address for _, address in replicas]
+        await self._ask_any(addresses, Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)
+
+    async def is_revoked(self) -> bool:
+        """Whether the cluster now refuses the user. Asks at most every `RECHECK_S` seconds.
+
+        An unreachable cluster revokes nobody: the console is needed most then, and servers still
+        check each request.
+        """
+        loop = asyncio.get_running_loop()
+        async with self._rechecking:
+            if not self._is_revoked and loop.time() >= self._recheck_at_s:
+                try:
+                    await self.authenticate()
+                except NotAdmittedError:
+                    self._is_revoked = True
+                except DLedgerError as error:
+                    logger.debug("user %s could not be checked again: %s", self.name, error)
+                self._recheck_at_s = loop.time() + RECHECK_S
+        return self._is_revoked
+
+    async def _ask_any(self, addresses: Sequence[str], code: Code) -> Command:
+        """Returns the response of the first server that accepts a request open to any user.
+
+        Raises:
+            NotAdmittedError: A server refused the user first.
+            DLedgerError: No server accepted or refused.
+        """
+        failure: DLedgerError = ConnectFailedError("no broker is registered to check the login")
         for address in addresses:
             try:
-                await self._remoting.connect(address)
-                is_answered = True
-            except NotAdmittedError as error:
-                return str(error)
+                response = await self._remoting.request(address, code, timeout_s=TIMEOUT_S)
+            except NotAdmittedError:
+                raise
             except DLedgerError as error:
                 failure = error
-        if failure is not None and not is_answered:
-            raise failure
-        brokers = (await self.overview()).brokers
-        for replica in [each for rows in brokers.values() for each in rows]:
-            try:
-                await self._remoting.connect(replica.address)
-            except NotAdmittedError as error:
-                return str(error)
-            except DLedgerError:
-                continue  # it is down
-            return ""
-        return ""
+                continue
+            if response.code == ResponseCode.SUCCESS:
+                return response
+            failure = response_error(response, address)
+            if isinstance(failure, NotPermittedError):
+                raise NotAdmittedError(failure.remark)
+        raise failure
 
     async def overview(self) -> Overview:
         """Returns what the newest look has found; waits for one if the last was long ago."""
