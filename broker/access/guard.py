@@ -32,6 +32,7 @@ from broker.access.users import User, read_rules, read_users
 from broker.config import AccessSection
 from dledger.access.audit import Audit, shown_name
 from dledger.access.credentials import Credentials, read_credentials
+from dledger.access.operations import EXT_OPERATION, EXT_OPERATION_MESSAGE, Operation
 from dledger.access.policies import Kind, Need, Rule, covers, decide
 from dledger.access.signing import (
     ACCESS_KEY,
@@ -43,6 +44,7 @@ from dledger.access.signing import (
 )
 from dledger.clock import Clock
 from dledger.codes import EXT_ASKER, EXT_ASKER_HOST, EXT_FORWARDED
+from dledger.codes import RequestCode as Code
 from dledger.errors import ConfigError, PermissionDeniedError
 from dledger.remoting.commands import Command
 from dledger.remoting.frames import Frame
@@ -53,7 +55,8 @@ from store.state.rows import RowReader
 _LOGIN: Final = "login"
 _MEMBER: Final = "member"
 _DECISIONS_MAX: Final = 10_000
-_ASKER_MARK: Final = EXT_ASKER.encode()
+_NO_USER: Final = "no user is named; this cluster needs one"
+_INTERVENTIONS: Final = frozenset({Code.SEND_MESSAGE_V2, Code.CONSUMER_SEND_MESSAGE_BACK})
 _SERVERS_ONLY: Final = "only the cluster's own servers ask this"
 
 
@@ -282,15 +285,12 @@ class Guard:
         person, source = self._holder(connection), connection.peer_host
         if person is None:
             person = self._signed_by(connection, command)
-        if person is self._own:
-            raw = command.raw_ext
-            if raw is None or _ASKER_MARK in bytes(raw):
-                name = command.ext.get(EXT_ASKER)
-                if name:
-                    person = self._people.get(name)
-                    source = command.ext.get(EXT_ASKER_HOST, "")
-                    if person is None:
-                        self._refuse(name, source, name_of(command.code), "disabled or removed")
+        if person is self._own and (name := _rare_field(command, EXT_ASKER)) is not None:
+            person = self._people.get(name)
+            source = command.ext.get(EXT_ASKER_HOST, "")
+            if person is None:
+                why = "disabled or removed" if name else _NO_USER
+                self._refuse(name, source, name_of(command.code), why)
         return Asker(person, source)
 
     def _signed_by(self, connection: Connection, command: Command) -> Person | None:
@@ -305,7 +305,7 @@ class Guard:
             why = "disabled or removed, or has another secret by now"
             self._refuse(login.person.name, source, code, why)
         else:
-            self._refuse("", source, code, "no user is named; this cluster needs one")
+            self._refuse("", source, code, _NO_USER)
         return None
 
     def _signer(
@@ -329,7 +329,8 @@ class Guard:
             RequestError: It does not say what it wants.
         """
         command.asker = asker = self._asker(connection, command)
-        changes = any(touch.changes for touch in touches)
+        operation = _operation(command)
+        changes = bool(operation) or any(touch.changes for touch in touches)
         if asker.person is self._own and not changes:
             return
         what = name_of(command.code)
@@ -339,7 +340,7 @@ class Guard:
         self._decide(asker, what, needs)
         is_handed_on = EXT_FORWARDED in command.ext and self.is_server(connection)
         if changes and not is_handed_on:  # then it was written down where it came in
-            self.audit.allowed(asker.name, asker.source, what, needs)
+            self.audit.allowed(asker.name, asker.source, what, needs, operation)
 
     def require(self, command: Command, *needs: Need) -> None:
         """Returns if whoever sent a request may also do what its handler found it to touch.
@@ -389,8 +390,7 @@ class Guard:
         """
         person = self._holder(connection)
         if person is None:
-            why = "no user is named; this cluster needs one"
-            self._refuse("", connection.peer_host, what, why)
+            self._refuse("", connection.peer_host, what, _NO_USER)
         self._decide(Asker(person, connection.peer_host), what, needs)
 
     # --- members ------------------------------------------------------------------------------
@@ -477,6 +477,35 @@ class Guard:
         raise kind(text or f"{what} is refused for user {shown_name(name)}: {why}")
 
 
+def _rare_field(command: Command, name: str) -> str | None:
+    """Returns an extension field, without decoding the fields if it is absent."""
+    raw = command.raw_ext
+    return command.ext.get(name) if raw is None or name.encode() in bytes(raw) else None
+
+
+def _operation(command: Command) -> dict[str, str]:
+    """Returns the audit fields of an operation on messages or offsets; empty for other requests.
+
+    The client chooses the operation's name. The target of a reset is taken from the request itself.
+    """
+    if command.code == Code.INVOKE_BROKER_TO_RESET_OFFSET:
+        ext = command.ext
+        name = ext.get(EXT_OPERATION, "")
+        if name not in (Operation.SKIP, Operation.GIVE_UP):
+            name = Operation.RESET
+        target = {
+            "queue": ext.get("queueId", ""),
+            "offset": ext.get("offset", ""),
+            "timestamp": ext.get("timestamp", ""),
+        }
+    elif command.code in _INTERVENTIONS and (name := _rare_field(command, EXT_OPERATION) or ""):
+        target = {}
+    else:
+        return {}
+    fields = {"operation": name, "message": command.ext.get(EXT_OPERATION_MESSAGE, ""), **target}
+    return {key: value for key, value in fields.items() if value}
+
+
 def _checked(command: Command) -> Asker:
     asker = command.asker
     if not isinstance(asker, Asker):
@@ -491,9 +520,12 @@ def asker_of(command: Command) -> tuple[str, str]:
 
 
 def on_behalf_of(command: Command) -> dict[str, object]:
-    """Returns the fields by which a request that is handed on says whose it is."""
+    """Returns the fields that name the user of a forwarded request.
+
+    An anonymous request gets an empty name. Without one it would count as the forwarding server's.
+    """
     asker = command.asker
-    if not isinstance(asker, Asker) or asker.person is None:
+    if not isinstance(asker, Asker):
         return {}
     return {EXT_ASKER: asker.name, EXT_ASKER_HOST: asker.source}
 

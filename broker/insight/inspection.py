@@ -7,6 +7,7 @@ from typing import Protocol
 from broker.access.needs import (
     GET,
     SEE,
+    SEE_ALL,
     USE,
     checks,
     of_topic,
@@ -18,7 +19,7 @@ from broker.access.needs import (
 from broker.context import BrokerContext
 from broker.filters.tags import subscription_codes
 from broker.members.clients import connections_of
-from broker.members.registry import ClientRegistry
+from broker.members.registry import ClientRegistry, GuardCounts
 from broker.reading.messages import MessageReader, real_topic
 from broker.routes import Place, answers
 from dledger.codes import RequestCode as Code
@@ -177,7 +178,8 @@ class InspectionProcessor:
             for group, members in clients.differences().items()
             if not wanted or group == wanted
         }
-        guard = clients.guard_counts
+        # The counters cover all consumer groups.
+        guard = clients.guard_counts if self._context.may(command, SEE_ALL) else GuardCounts()
         answer = SubscriptionDifferences(
             groups=groups, detected=guard.detected, refused=guard.refused
         )

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeVar
 
-from broker.access.needs import SEE, checks, of_topic
+from broker.access.needs import SEE, SEE_ALL, checks, of_topic
 from broker.context import BrokerContext
 from broker.replicated.transaction_rows import HalfRow, halves_before, kept_message
 from broker.routes import Place, answers
@@ -46,12 +46,17 @@ class WaitingProcessor:
         needs=[checks("Sub or Get on the topic; without one lists those that the user may see")],
     )
     async def timers(self, connection: Connection, command: Command) -> None:
-        """30092: messages that wait for their time, the first due first."""
+        """LIST_TIMERS: delayed messages, the first due first.
+
+        The count of all timers requires Get on the cluster. Other users get the count of the
+        matching timers that they may see.
+        """
         header = command.header(ListTimersHeader)
         if header.topic:
             self._context.require(command, of_topic(header.topic, SEE))
         store = self._context.store.timers
         total = store.count()
+        sees_all = self._context.may(command, SEE_ALL)
         limit = min(max(1, header.count), SHOWN_MAX)
         if header.unique_key:
             candidates = store.find(header.unique_key.encode())
@@ -72,11 +77,15 @@ class WaitingProcessor:
                     continue
                 if self._context.may(command, of_topic(info.topic, SEE)):
                     found.append(info)
-            if len(found) > limit:
+            if sees_all and len(found) > limit:
                 break
             await asyncio.sleep(0)
-        is_whole = is_whole and len(found) <= limit
-        body = TimerList(timers=found[:limit], total=total, is_whole=is_whole)
+        body = TimerList(
+            timers=found[:limit],
+            total=total if sees_all else len(found),
+            is_total_exact=sees_all or is_whole,
+            is_whole=is_whole and len(found) <= limit,
+        )
         connection.reply(command, body=encode_waiting(body))
 
     @answers(

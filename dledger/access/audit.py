@@ -7,11 +7,13 @@ trying the same in vain gets one line a minute, which says how often.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Mapping
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Final
 
+from dledger.access.operations import Operation
 from dledger.clock import Clock
 from dledger.private_files import make_folder, open_private
 
@@ -20,7 +22,7 @@ logger = logging.getLogger("dledger.audit")
 FILE_NAME: Final = "audit.log"
 FILES_KEPT: Final = 4
 SILENCE_S: Final = 60.0
-_REFUSALS_MAX: Final = 1000
+_REPEATS_MAX: Final = 1000
 _TEXT_MAX: Final = 300
 _NAME_MAX: Final = 64
 
@@ -31,42 +33,66 @@ class Audit:
     def __init__(self, clock: Clock) -> None:
         """Takes the clock by which repeated refusals are left out."""
         self._clock = clock
-        # By user, address, request and reason: since when, and how many lines were left out.
-        self._refusals: dict[tuple[str, str, str, str], tuple[float, int]] = {}
+        # By kind of line: when it was last written, and how many were suppressed since.
+        self._repeats: dict[tuple[str, ...], tuple[float, int]] = {}
 
     def refused(self, user: str, source: str, request: str, why: str, *, passes: bool) -> None:
         """Notes a refusal, or with `passes` what would be one if it were not only reported."""
-        key = (user, source, request, why)
-        now_s = self._clock.monotonic()
-        since_s, left_out = self._refusals.get(key, (now_s - SILENCE_S, 0))
-        if now_s - since_s < SILENCE_S:
-            self._refusals[key] = (since_s, left_out + 1)
+        left_out = self._throttle((user, source, request, why))
+        if left_out is None:
             return
-        if key not in self._refusals and len(self._refusals) >= _REFUSALS_MAX:
-            self._refusals.clear()
-        self._refusals[key] = (now_s, 0)
         logger.warning(
             "%s: user=%s from=%s request=%s reason=%s%s",
             "would be refused" if passes else "refused",
             shown_name(user),
-            source,
-            _shown(request, _NAME_MAX),
+            _word(source),
+            _word(request),
             _shown(why, _TEXT_MAX),
             f" repeated={left_out}" if left_out else "",
         )
 
-    def allowed(self, user: str, source: str, request: str, needs: Iterable[object]) -> None:
-        """Notes an administrative request that was let through."""
-        text = "; ".join(map(str, needs))
-        self._note("allowed", user, source, f"request={request} needs={_shown(text, _TEXT_MAX)}")
+    def allowed(
+        self,
+        user: str,
+        source: str,
+        request: str,
+        needs: Iterable[object],
+        details: Mapping[str, str] | None = None,
+    ) -> None:
+        """Records an administrative request that passed the permission check.
+
+        Replays are throttled like refusals: a line per dead letter could rotate the log away.
+        """
+        text = _shown("; ".join(map(str, needs)), _TEXT_MAX)
+        fields = {"request": request, **(details or {})}
+        if fields.get("operation") == Operation.REPLAY:
+            left_out = self._throttle((user, source, request, Operation.REPLAY, text))
+            if left_out is None:
+                return
+            if left_out:
+                fields["repeated"] = str(left_out)
+        named = " ".join(f"{name}={_word(value)}" for name, value in fields.items())
+        self._note("allowed", user, source, f"{named} needs={text}")
 
     def changed(self, user: str, source: str, what: str) -> None:
         """Notes a change of users or of what they may do, once it holds."""
         self._note("changed", user, source, _shown(what, _TEXT_MAX))
 
+    def _throttle(self, key: tuple[str, ...]) -> int | None:
+        """Returns None to suppress a line, otherwise the number suppressed since the last one."""
+        now_s = self._clock.monotonic()
+        since_s, left_out = self._repeats.get(key, (-math.inf, 0))
+        if now_s - since_s < SILENCE_S:
+            self._repeats[key] = (since_s, left_out + 1)
+            return None
+        if key not in self._repeats and len(self._repeats) >= _REPEATS_MAX:
+            self._repeats.clear()
+        self._repeats[key] = (now_s, 0)
+        return left_out
+
     @staticmethod
     def _note(kind: str, user: str, source: str, text: str) -> None:
-        logger.info("%s: user=%s from=%s %s", kind, _shown(user, _NAME_MAX), source, text)
+        logger.info("%s: user=%s from=%s %s", kind, _word(user), _word(source), text)
 
 
 def log_audit(directory: Path, bytes_max: int) -> None:
@@ -91,7 +117,12 @@ class _PrivateFile(RotatingFileHandler):
 
 def shown_name(name: str) -> str:
     """Returns a user's name, as a client gave it, for people; also that of nobody."""
-    return _shown(name, _NAME_MAX) or "(nobody)"
+    return _word(name) or "(nobody)"
+
+
+def _word(text: str) -> str:
+    """Returns a field value without spaces, so that it cannot forge the fields after it."""
+    return _shown(text, _NAME_MAX).replace(" ", "\\x20")
 
 
 def _shown(text: str, length_max: int) -> str:

@@ -134,6 +134,8 @@ def _allows(rules: Collection[Rule], need: Need, action: str, source: str) -> bo
     best: tuple[int, bool] | None = None
     for rule in rules:
         exactness = _exactness(rule.resource, need)
+        if not rule.allow and need.name == "*" and rule.resource.startswith(f"{need.kind}:"):
+            exactness = RESOURCE_MAX + 1  # a request for all names includes the denied ones
         if exactness < 0 or (_ALL not in rule.actions and action not in rule.actions):
             continue
         if not holds_from(rule, source):
@@ -145,7 +147,12 @@ def _allows(rules: Collection[Rule], need: Need, action: str, source: str) -> bo
 
 
 def holds_from(rule: Rule, source: str) -> bool:
-    """Whether a rule says anything about requests from an address."""
+    """Whether a rule says anything about requests from an address.
+
+    If the address is unknown, denials apply and grants that are limited by address do not.
+    """
+    if not source and not rule.allow:
+        return True
     return not rule.sources or any(_is_from(place, source) for place in rule.sources)
 
 

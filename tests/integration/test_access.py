@@ -4,15 +4,18 @@ import asyncio
 import functools
 import json
 import logging
+from types import SimpleNamespace
 
 import pytest
 
+from broker.access.guard import Asker, on_behalf_of
 from broker.group.forwarding import EXT_BORN_HOST, EXT_LANGUAGE
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.access.signing import sign, sign_login
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.message import decode_stored, parse_offset_message_id
+from dledger.remoting.bodies.admin import decode_differences
 from dledger.remoting.commands import encode_request
 from dledger.remoting.headers import to_ext
 from tests.support.brokers import TestClient, single_broker
@@ -429,3 +432,27 @@ async def test_users_are_known_after_a_restart(tmp_path):
     async with again as cluster:
         await until(lambda: cluster.broker.raft.is_serving, "it serves")
         assert len(await cluster.admin(Code.AUTH_LIST_USER)) == 1
+
+
+@on_a_loop
+async def test_subscription_conflict_counts_need_get_on_the_cluster(tmp_path):
+    async with Cluster(tmp_path) as cluster:
+        await cluster.create_user()
+        await cluster.grant(("Group:g", "Sub"))
+        counts = cluster.broker._parts.context.clients.guard_counts
+        counts.detected, counts.refused = 3, 2
+        for client, expected in ((cluster.root, (3, 2)), (cluster.signing("ann", SECRET), (0, 0))):
+            response = await client.call(Code.GET_SUBSCRIPTION_DIFFERENCES, {"group": "g"})
+            found = decode_differences(response.body)
+            assert (found.detected, found.refused) == expected
+
+
+@on_a_loop
+async def test_a_forwarded_anonymous_request_stays_anonymous(tmp_path):
+    """A follower with `report_only` forwards requests without a user to an enforcing leader."""
+    async with Cluster(tmp_path) as cluster:
+        forwarded = SimpleNamespace(asker=Asker(None, "10.0.0.1"))
+        for claimed in ({}, {"dlAsker": "root"}):
+            fields = {**claimed, "dlForwarded": "1", **on_behalf_of(forwarded)}
+            response = await cluster.root.call(Code.GET_BROKER_CONFIG, fields)
+            assert response.code == ResponseCode.NO_PERMISSION

@@ -222,3 +222,18 @@ def test_reading_with_a_tool_needs_the_topic_only():
         assert Need(Kind.GROUP, group, SUB) in needs_of(
             touches, Command(RequestCode.POP_MESSAGE, 1, ext_cache=fields, raw_ext=None)
         )
+
+
+def test_a_denial_of_one_topic_also_denies_a_request_for_all_topics():
+    rules = [make_rule("Topic:*", ["Sub"]), make_rule("Topic:salaries", ["Sub"], allow=False)]
+    assert decide(rules, Need(Kind.TOPIC, "orders", SUB), "10.0.0.1")
+    assert not decide(rules, Need(Kind.TOPIC, "*", SUB), "10.0.0.1")
+    assert decide(rules[:1], Need(Kind.TOPIC, "*", SUB), "10.0.0.1")
+
+
+@pytest.mark.parametrize("place", ["10.0.0.0/8", "10.*"])
+def test_a_denial_by_address_holds_for_an_unknown_source(place):
+    rules = [make_rule("Topic:*", ["Pub"]), make_rule("Topic:*", ["Pub"], [place], allow=False)]
+    assert decide(rules, PUB, "192.168.0.1")
+    assert not decide(rules, PUB, "")
+    assert not decide([make_rule("Topic:*", ["Pub"], [place])], PUB, "")

@@ -24,6 +24,7 @@ async def waiting(console: Console, request: Request, session: Session) -> Respo
             key=lambda timer: timer.deliver_ms,
         ),
         total=sum(each.total for each in timers.found.values()),
+        is_total_exact=all(each.is_total_exact for each in timers.found.values()),
         halves=sorted(
             (half for each in halves.found.values() for half in each.halves),
             key=lambda half: half.stored_ms,

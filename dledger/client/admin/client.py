@@ -89,7 +89,7 @@ class AsyncAdmin(TopicAdmin, ConsumerAdmin, MessageAdmin, GroupAdmin, AsyncLifet
 
     def interventions(self) -> Interventions:
         """Returns what retries, skips and gives up single messages."""
-        return Interventions(self._session, self)
+        return Interventions(self._session, self, self._resets)
 
     def waiting(self) -> Waiting:
         """Returns what tells why messages are not consumed."""

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from dledger.access.operations import Operation
 from dledger.client.arguments import one_of
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consuming.filters import subscribe
@@ -22,7 +23,7 @@ from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, Reques
 from dledger.errors import NotFoundError, RouteNotFoundError
 from dledger.message import Property, ReceivedMessage, encode_properties, validate_group
 from dledger.model import MessageQueue, PullStatus
-from dledger.remoting.headers import SendMessageHeaderV2
+from dledger.remoting.headers import SendMessageHeaderV2, to_ext
 
 _REASON: Final = "DL_RETRY_REASON"
 _HISTORY: Final = "DL_RETRY_HISTORY"
@@ -184,8 +185,9 @@ class DeadLetters:
             flag=message.flag,
             properties=encode_properties({**kept, **extra}).decode(),
         )
+        ext = {**to_ext(header), **Operation.REPLAY.fields(message.offset_message_id)}
         await self._session.call_leader(
-            message.broker_name, RequestCode.SEND_MESSAGE_V2, header, message.body
+            message.broker_name, RequestCode.SEND_MESSAGE_V2, ext, message.body
         )
 
     async def note_replayed(self, queue: DeadLetterQueue, offset: int) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from dledger.access.operations import Operation
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RETRY_PREFIX, RequestCode
 from dledger.errors import (
@@ -29,10 +30,12 @@ from dledger.remoting.headers import (
     ConsumerSendBackHeader,
     RecallMessageHeader,
     SendMessageHeaderV2,
+    to_ext,
 )
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
+    from dledger.client.admin.resets import OffsetResets
 
 _SENDER = "TOOLS_PRODUCER"
 _DEAD = -1  # instead of a delay level
@@ -41,9 +44,10 @@ _DEAD = -1  # instead of a delay level
 class Interventions:
     """Made by `AsyncAdmin.interventions`. Errors as there."""
 
-    def __init__(self, session: ClientSession, admin: AsyncAdmin) -> None:
+    def __init__(self, session: ClientSession, admin: AsyncAdmin, resets: OffsetResets) -> None:
         self._session = session
         self._admin = admin
+        self._resets = resets
 
     async def retry(self, group: str, message: ReceivedMessage) -> None:
         """Has a group get a message at once, and no more at the time for which it was due.
@@ -51,7 +55,7 @@ class Interventions:
         Durability:
             On return it lies in the group's retry topic, committed by a majority.
         """
-        await self._send_back(group, message, delay_ms=0)
+        await self._send_back(Operation.RETRY, group, message, delay_ms=0)
         for parts in (await self._admin.waiting().timers(RETRY_PREFIX + group)).found.items():
             broker_name, waiting = parts
             for timer in waiting.timers:
@@ -74,7 +78,7 @@ class Interventions:
         if at != message.queue_offset:
             text = f"{group} is at {at} of {message.topic} queue {message.queue_id}: the message "
             raise InvalidParameterError(text + f"at {message.queue_offset} is not the next one")
-        await self._admin.move_offset(group, queue, message.queue_offset + 1)
+        await self._move_past(Operation.SKIP, group, queue, message)
 
     async def give_up(self, group: str, message: ReceivedMessage) -> None:
         """Puts a message among a group's dead letters, and has the group go on behind it.
@@ -88,11 +92,16 @@ class Interventions:
             text = f"{group} is at {at}, not at {message.queue_offset}: only the next message of a "
             raise InvalidParameterError(text + "queue can be given up")
         reason = "given up by hand"
-        await self._send_back(group, message, delay_level=_DEAD, reason=reason)
-        await self._admin.move_offset(group, queue, message.queue_offset + 1)
+        await self._send_back(Operation.GIVE_UP, group, message, delay_level=_DEAD, reason=reason)
+        await self._move_past(Operation.GIVE_UP, group, queue, message)
 
-    async def send(self, message: Message) -> None:
-        """Sends a message. After an error of unknown outcome it may be there all the same."""
+    async def send(self, message: Message, *, original_id: str = "") -> None:
+        """Sends a message. After an error of unknown outcome it may be there all the same.
+
+        Args:
+            message: The message.
+            original_id: For the audit log: the message of which this one is an edited copy.
+        """
         validate_topic(message.topic)
         route = await self._session.route(message.topic, refresh=True)
         names = sorted({queue.broker_name for queue in route.publish_queues})
@@ -106,10 +115,18 @@ class Interventions:
             properties=encode_properties(message_properties(message)).decode(),
         )
         code = RequestCode.SEND_MESSAGE_V2
-        await self._session.call_leader(names[0], code, header, message.body)
+        audit = (Operation.RESEND if original_id else Operation.SEND).fields(original_id)
+        await self._session.call_leader(names[0], code, {**to_ext(header), **audit}, message.body)
+
+    async def _move_past(
+        self, operation: Operation, group: str, queue: MessageQueue, message: ReceivedMessage
+    ) -> None:
+        audit = operation.fields(message.offset_message_id)
+        await self._resets.reset(group, queue.topic, 0, queue, message.queue_offset + 1, audit)
 
     async def _send_back(
         self,
+        operation: Operation,
         group: str,
         message: ReceivedMessage,
         *,
@@ -127,7 +144,8 @@ class Interventions:
             reason=reason,
         )
         code = RequestCode.CONSUMER_SEND_MESSAGE_BACK
-        await self._session.call_leader(message.broker_name, code, header)
+        audit = operation.fields(message.offset_message_id)
+        await self._session.call_leader(message.broker_name, code, {**to_ext(header), **audit})
 
     async def _recall(self, handle: RecallHandle) -> None:
         header = RecallMessageHeader(

@@ -7,6 +7,8 @@ queue is meant and move the whole topic; so they are never asked that.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from dledger.client.cluster.everywhere import everywhere
 from dledger.client.cluster.session import ClientSession
 from dledger.client.cluster.versions import BrokerVersions
@@ -15,7 +17,7 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
 from dledger.remoting.bodies import decode_offset_table
-from dledger.remoting.headers import GetConsumerConnectionsHeader
+from dledger.remoting.headers import GetConsumerConnectionsHeader, to_ext
 from dledger.remoting.reset_headers import ResetOffsetHeader
 
 _EARLIEST, _LATEST = 0, -1  # times with a meaning of their own
@@ -37,6 +39,7 @@ class OffsetResets:
         timestamp_ms: int,
         queue: MessageQueue | None = None,
         offset: int | None = None,
+        audit: Mapping[str, str] | None = None,
     ) -> dict[MessageQueue, int]:
         """Moves a group to a time, in all queues of a topic or in one, or to an offset of one.
 
@@ -45,6 +48,7 @@ class OffsetResets:
             timestamp_ms: 0: the beginning; -1: the end.
             queue: Only this queue.
             offset: Instead of the time; only with `queue`.
+            audit: From `Operation.fields`, if the reset is part of another operation.
 
         Returns:
             The next offset to consume, by queue.
@@ -67,7 +71,9 @@ class OffsetResets:
                 return await self._commit(group, [queue], timestamp_ms, offset)
             try:
                 response = await self._session.call_leader(
-                    name, RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, header
+                    name,
+                    RequestCode.INVOKE_BROKER_TO_RESET_OFFSET,
+                    {**to_ext(header), **(audit or {})},
                 )
             except BrokerResponseError as error:
                 if error.code != ResponseCode.CONSUMER_NOT_ONLINE:

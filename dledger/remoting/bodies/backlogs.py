@@ -155,12 +155,15 @@ class TimerList(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults
 
     Attributes:
         timers: These.
-        total: How many wait in all topics.
+        total: With Get on the cluster, the timers of all topics. Otherwise the matching timers
+            that the user may see.
+        is_total_exact: False if `total` is a lower bound, because the scan reached its limit.
         is_whole: Whether there are no others that match.
     """
 
     timers: list[TimerInfo] = []
     total: int = 0
+    is_total_exact: bool = True
     is_whole: bool = True
 
 

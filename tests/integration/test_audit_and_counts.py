@@ -1,0 +1,91 @@
+"""Interventions are in the audit log, and counts cover only the user's own topics."""
+
+import asyncio
+import re
+
+import pytest
+
+from cli.web.actions import SEND
+from dledger import Message, Producer, ReplayTarget
+from dledger.client.admin.client import AsyncAdmin
+from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
+from tests.support.rights import cluster_with_users
+
+
+@pytest.fixture(scope="module")
+def rights(tmp_path_factory):
+    with cluster_with_users(tmp_path_factory.mktemp("audit"), replicas=1) as running:
+        running.user("ann", ("Topic:orders", "All"), ("Group:shop*", "All"))
+        running.user("monitor", ("Cluster:*", "Get"), ("Topic:*", "Get"))
+
+        async def create():
+            async with AsyncAdmin(**running.own) as admin:
+                for topic in ("orders", "bills"):
+                    await admin.create_topic(topic, queue_count=1)
+
+        asyncio.run(create())
+        yield running
+
+
+@pytest.mark.parametrize("is_cluster_user", [False, True])
+def test_each_intervention_is_audited_under_its_name(rights, is_cluster_user):
+    who = rights.own if is_cluster_user else rights.known["ann"]
+    group = f"shop-{who['access_key']}"
+    with Producer("p", **who) as producer:
+        sent = [producer.send(Message("orders", b"private body")) for _ in range(2)]
+
+    async def intervene():
+        async with AsyncAdmin(**who) as admin:
+            first, second = [await admin.message(each.offset_message_id) for each in sent]
+            await admin.create_group(GroupConfig(name=group))
+            queue = MessageQueue("orders", first.broker_name, 0)
+            await admin.move_offset(group, queue, first.queue_offset)
+            rights.audit.clear()
+            await admin.interventions().skip(group, first)
+            await admin.interventions().give_up(group, second)
+            await admin.interventions().retry(group, first)
+            letters = admin.dead_letters()
+            async with asyncio.timeout(30):
+                while not (queues := await letters.queues(group)):
+                    await asyncio.sleep(0.05)
+            async for letter in letters.read(queues[0]):
+                for _ in range(3):
+                    await letters.replay(letter, ReplayTarget.TOPIC)
+            form = {"topic": "orders", "body": "private body, edited"}
+            await SEND.apply(admin, {**form, "id": first.offset_message_id})
+            await SEND.apply(admin, form)
+            await admin.reset_offsets(group, "orders", ConsumeFrom.LATEST)
+            return first, second
+
+    first, second = asyncio.run(intervene())
+    lines = [line for line in rights.audit if f"allowed: user={who['access_key']} " in line]
+    found = [match[1] for line in lines if (match := re.search(r"(operation=.*) needs=", line))]
+    one, two = first.offset_message_id, second.offset_message_id
+    assert found == [
+        f"operation=skip message={one} queue=0 offset={first.queue_offset + 1} timestamp=0",
+        f"operation=give-up message={two}",
+        f"operation=give-up message={two} queue=0 offset={second.queue_offset + 1} timestamp=0",
+        f"operation=retry message={one}",
+        f"operation=replay message={lines[4].partition('message=')[2].split()[0]}",
+        f"operation=resend message={one}",
+        "operation=send",
+        "operation=reset timestamp=-1",
+    ]
+    assert "private" not in str(rights.audit)
+
+
+def test_a_team_counts_only_its_own_timers(rights):
+    with Producer("p", **rights.own) as producer:
+        for topic in ("orders", "orders", "bills", "bills", "bills"):
+            producer.send(Message(topic, b"later"), delay=3600)
+
+    async def total(name, **arguments):
+        async with AsyncAdmin(**rights.known[name]) as admin:
+            (timers,) = (await admin.waiting().timers(**arguments)).found.values()
+            return timers.total
+
+    assert asyncio.run(total("ann")) == 2
+    assert asyncio.run(total("ann", count_max=1)) == 2
+    assert asyncio.run(total("ann", topic="orders")) == 2
+    assert asyncio.run(total("ann", unique_key="unknown")) == 0
+    assert asyncio.run(total("monitor")) == 5
