@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,6 +14,7 @@ from cli.asking import ask
 from cli.console import note, say, say_json, say_table
 from cli.errors import UsageError
 from cli.options import DEFAULT_DATA, JsonOption, NameserverOption, find_plan, hosts_plan
+from cli.shell import command_line
 from cli.user import Name, change, find_user, read_users, say_rules, user_fields
 from dledger.access.audit import FILE_NAME
 from dledger.access.policies import Rule, make_rule
@@ -198,8 +198,7 @@ def missing(
         return
     for user, resources in wanted.items():
         for resource, actions in sorted(resources.items()):
-            words = [user, resource, *sorted(actions), "--add"]
-            say(f"dledger acl grant {shlex.join(words)}")
+            say(command_line("acl grant", user, resource, *sorted(actions), add=True))
     if others:
         say_table(
             ["user", "from", "last", "why"],

@@ -10,30 +10,32 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-_CONTROL_CODES = [*range(0x20), *range(0x7F, 0xA0)]
-_CONTROLS = {code: f"\\x{code:02x}" for code in _CONTROL_CODES if chr(code) not in "\n\t"}
-_JSON_CONTROLS = {code: f"\\u{code:04x}" for code in _CONTROL_CODES}
+from dledger.escaping import escape_json, escape_line, escape_text
+
 _is_closed = False  # standard output was, when we began
 _FOLDED_ROWS_MAX = 200  # a row costs half a millisecond
 
 
-def visible(text: str) -> str:
-    """Returns a text whose control characters are written out: names and tags are users' text.
-
-    A terminal would act on them. Lines and tabs stay.
-    """
-    return text.translate(_CONTROLS)
-
-
 def say(text: str) -> None:
     """Prints a line of the result."""
-    _print(visible(text))
+    _print(escape_text(text))
 
 
 def say_body(body: bytes) -> None:
     """Prints the body of a message: to a terminal what can be shown, elsewhere as it is."""
     text = body.decode("utf-8", "backslashreplace")
-    _print(visible(text) if sys.stdout.isatty() else text)
+    _print(escape_text(text) if sys.stdout.isatty() else text)
+
+
+def is_output_terminal() -> bool:
+    """Returns whether standard output is a terminal."""
+    return sys.stdout.isatty()
+
+
+def terminal_bytes(data: bytes, *, is_json: bool) -> bytes:
+    """Returns a message body or a JSON line with control characters and invalid UTF-8 escaped."""
+    text = data.decode("utf-8", "backslashreplace")
+    return (escape_json(text) if is_json else escape_text(text)).encode()
 
 
 def clear_screen() -> None:
@@ -77,18 +79,19 @@ def write_out(data: bytes | bytearray) -> None:
 
 def note(text: str) -> None:
     """Prints a line about what is going on."""
-    sys.stderr.write(visible(text) + "\n")
+    sys.stderr.write(escape_text(text) + "\n")
     sys.stderr.flush()
 
 
 def say_json(content: Any) -> None:
     """Prints a result for programs, on one line."""
     text = json.dumps(content, ensure_ascii=False, separators=(",", ":"))
-    _print(text.translate(_JSON_CONTROLS))
+    _print(escape_json(text))
 
 
 def say_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> None:
     """Prints a table; numbers to the right, `None` as a dash. Users' text in it stays text."""
+    columns = [escape_line(name) for name in columns]
     cells = [list(row) for row in rows]
     numbers = [
         bool(cells) and all(row[n] is None or isinstance(row[n], (int, float)) for row in cells)
@@ -102,7 +105,7 @@ def say_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: s
     widths = [max(map(_width, column)) for column in zip(columns, *texts, strict=True)]
     lines = [_line(row, widths, numbers) for row in (columns, *texts)]
     lines.insert(1, " " + "─" * (sum(widths) + 3 * len(widths) - 1))
-    _print("\n".join(["", *([visible(title)] if title else []), *lines, ""]))
+    _print("\n".join(["", *([escape_text(title)] if title else []), *lines, ""]))
 
 
 def duration(seconds: float | None) -> str | None:
@@ -126,7 +129,7 @@ def confirm(question: str) -> bool:
     Where nobody can answer (standard input is closed or at its end, as in a scheduled job), whoever
     wrote the command has decided.
     """
-    sys.stderr.write(f"{question} [y/N]: ")
+    sys.stderr.write(f"{escape_text(question)} [y/N]: ")
     sys.stderr.flush()
     answer = sys.stdin.readline() if sys.stdin is not None else ""
     if not answer.endswith("\n"):
@@ -155,10 +158,10 @@ def _say_folded(
     from rich.table import Table
     from rich.text import Text
 
-    shown = Text(visible(title)) if title else None
+    shown = Text(escape_text(title)) if title else None
     table = Table(title=shown, title_justify="left", box=box.SIMPLE_HEAD)
     for name, is_number in zip(columns, numbers, strict=True):
-        table.add_column(name, justify="right" if is_number else "left", overflow="fold")
+        table.add_column(Text(name), justify="right" if is_number else "left", overflow="fold")
     for row in rows:
         table.add_row(*map(Text, row))
     Console().print(table)
@@ -190,4 +193,4 @@ def _cell(value: object) -> str:
         return f"{value:,.1f}"
     if isinstance(value, int):
         return f"{value:,}"
-    return visible(str(value)).replace("\n", "\\n").replace("\t", "\\t")
+    return escape_line(str(value))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cli.asking import note_unreached
-from cli.console import note, write_out
+from cli.console import is_output_terminal, note, terminal_bytes, write_out
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
 from cli.streams.ending import Ending
@@ -70,10 +70,12 @@ class Output:
     whatever is committed, by whomever, has been.
 
     Attributes:
+        is_terminal: Escape control characters. Pipes and files get the exact bytes.
         written: Called for each message once it has been written out.
     """
 
     as_json: bool = False
+    is_terminal: bool = field(default_factory=is_output_terminal)
     count: int = 0
     buffer: bytearray = field(default_factory=bytearray)
     written: list[Callable[[], object]] = field(default_factory=list)
@@ -86,7 +88,8 @@ class Output:
             written: Called once it has been written out.
         """
         self.count += 1
-        self.buffer += json_line(message) if self.as_json else message.body
+        data = json_line(message) if self.as_json else message.body
+        self.buffer += terminal_bytes(data, is_json=self.as_json) if self.is_terminal else data
         self.buffer += b"\n"
         if written is not None:
             self.written.append(written)

@@ -46,6 +46,7 @@ from cli.servers import broker_app, nameserver_app
 from cli.web.command import console
 from dledger.config import expand_path
 from dledger.errors import ConfigError, DLedgerError, InvariantError, NotPermittedError
+from dledger.log_file import TextFormatter
 from dledger.tls.config import VARIABLE
 from dledger.version import VERSION
 
@@ -112,6 +113,8 @@ def main() -> None:
         os.environ["_TYPER_FORCE_DISABLE_TERMINAL"] = "1"
     # A command says itself what fails, in one line.
     logging.getLogger("dledger").addHandler(logging.NullHandler())
+    if logging.lastResort is not None:  # all other loggers, such as the web console's
+        logging.lastResort.setFormatter(TextFormatter())
     sys.exit(run(sys.argv[1:]))
 
 

@@ -12,6 +12,7 @@ from cli.console import say, say_body, say_json, say_table
 from cli.options import JsonOption, NameserverOption
 from cli.streams.message_json import message_to_json
 from dledger.errors import NotFoundError
+from dledger.escaping import escape_line
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -39,7 +40,7 @@ def get(
         say_json(message_to_json(message))
         return
     for name, value in _facts(message).items():
-        say(f"{name:<18} {value}")
+        say(f"{escape_line(name):<18} {escape_line(str(value))}")
     say("")
     say_body(message.body)
 

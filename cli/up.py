@@ -40,6 +40,7 @@ from cli.options import (
     named_plan,
     nameserver_list,
 )
+from cli.shell import command_line
 from cli.web.beside import ConsoleBeside, is_installed
 from dledger.tls.expiry import WARNING_DAYS
 
@@ -291,7 +292,8 @@ def _watch_processes(cluster: LocalCluster, stopping: threading.Event) -> None:
             note(f"{name} runs again")
         for name in sorted(failures.keys() - down_now):
             note(failures[name])
-            note(f"start it again with: dledger up --detach --data {cluster.directory}")
+            command = command_line("up", detach=True, data=str(cluster.directory))
+            note(f"start it again with: {command}")
         down_now = set(failures)
 
 

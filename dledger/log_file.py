@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from dledger.errors import ConfigError
+from dledger.escaping import escape_json, escape_line
 from dledger.private_files import open_private
 from dledger.quantities import parse_quantity
 
@@ -46,7 +47,7 @@ def log_to_standard_error(level: str | int) -> None:
     bytes_max()
     old_count()
     handler = logging.StreamHandler() if path is None else LogFileHandler(Path(path))
-    handler.setFormatter(JsonFormatter() if wants_json() else logging.Formatter(_TEXT))
+    handler.setFormatter(JsonFormatter() if wants_json() else TextFormatter(_TEXT))
     logging.basicConfig(level=level, handlers=[handler], force=True)
 
 
@@ -103,6 +104,19 @@ def put_aside(path: Path) -> None:
         path.replace(path.with_suffix(".log.1"))
 
 
+class TextFormatter(logging.Formatter):
+    """One escaped line per record. Traceback lines are indented, so none can pass for a record."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        """Returns the record's first line."""
+        return escape_line(super().formatMessage(record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Returns the record with its traceback, if any."""
+        first, *traceback = super().format(record).split("\n")
+        return "\n  ".join([first, *map(escape_line, traceback)])
+
+
 class JsonFormatter(logging.Formatter):
     """One JSON object a line: time (UTC), level, logger, message, and the traceback if any."""
 
@@ -117,7 +131,7 @@ class JsonFormatter(logging.Formatter):
         }
         if record.exc_info:
             content["exception"] = self.formatException(record.exc_info)
-        return json.dumps(content, ensure_ascii=False)
+        return escape_json(json.dumps(content, ensure_ascii=False))
 
 
 class LogFileHandler(logging.StreamHandler):  # type: ignore[type-arg]

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
-from dledger.log_file import JsonFormatter, wants_json
+from dledger.log_file import JsonFormatter, TextFormatter, wants_json
 
 NOTIFY_VARIABLE = "NOTIFY_SOCKET"
 WATCHDOG_VARIABLE, WATCHDOG_PID_VARIABLE = "WATCHDOG_USEC", "WATCHDOG_PID"
@@ -71,7 +71,7 @@ class ServiceManager:
             sender.sendto("\n".join(lines).encode(), self._address)
 
 
-class JournalFormatter(logging.Formatter):
+class JournalFormatter(TextFormatter):
     """Lines as the journal wants them: with a priority, without the time, which it notes itself."""
 
     def __init__(self, lines: logging.Formatter | None = None) -> None:

@@ -58,6 +58,7 @@ class ConsoleServer:
         scheme = "http" if certificate is None else "https"
         config = uvicorn.Config(
             make_app(console, hosts=hosts, scheme=scheme),
+            log_config=None,  # log through the escaping handler of the process
             log_level="warning",
             access_log=False,
             server_header=False,

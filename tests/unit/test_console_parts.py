@@ -181,7 +181,7 @@ def test_a_message_that_is_sent_again_keeps_what_its_producer_gave_it():
         return await SEND.preview(Shelf(b"a\nb"), values)
 
     words = shlex.split(asyncio.run(look()).command)
-    assert words[:3] == ["printf", "%s", "a\nb"]
+    assert words[:3] == ["printf", "%b", "a\\0012b"]
     assert words[-2:] == ["--property", "colour=red & blue"]
     assert "UNIQ_KEY" not in str(words)
 

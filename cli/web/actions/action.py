@@ -6,7 +6,6 @@ user may.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -48,7 +47,7 @@ class Preview:
 
     Attributes:
         effects: In words.
-        command: Does the same.
+        command: An equivalent command line; empty if there is none.
         confirm: A name that has to be typed, for what cannot be undone.
     """
 
@@ -88,11 +87,6 @@ class Action:
             for each in self.asked
             if not each.is_optional and not values.get(each.name) and not each.checked(values)
         ]
-
-
-def command(*words: str) -> str:
-    """Returns a command line for people to copy, whatever names are in it."""
-    return shlex.join(["dledger", *words])
 
 
 def to_group(values: Values) -> str:

@@ -6,7 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from cli.dlq import ReplayJob, replay_letters
-from cli.web.actions.action import Action, Field, Preview, Values, command, to_group
+from cli.shell import command_line
+from cli.web.actions.action import Action, Field, Preview, Values, to_group
 from cli.web.writing import moment_ms
 from dledger.errors import InvalidParameterError
 from dledger.model import ConsumeFrom
@@ -57,8 +58,8 @@ async def _preview_reset(admin: AsyncAdmin, values: Values) -> Preview:
         "Members that are online follow at once.",
     ]
     to_text = f"{target}ms" if isinstance(target, int) else values["to"]
-    words = ("consumer", "reset", "--group", group, "--topic", topic, "--to", to_text)
-    return Preview(effects=effects, command=command(*words))
+    command = command_line("consumer reset", group=group, topic=topic, to=to_text)
+    return Preview(effects=effects, command=command)
 
 
 async def _reset(admin: AsyncAdmin, values: Values) -> str:
@@ -95,8 +96,8 @@ async def _preview_delete(admin: AsyncAdmin, values: Values) -> Preview:
         count = len(online.connections)
         who = "One member is" if count == 1 else f"{count} members are"
         effects.insert(0, f"{who} online, and will make the group anew: stop them first.")
-    words = ("consumer", "delete", "--group", group, "--yes")
-    return Preview(effects=effects, command=command(*words), confirm=group)
+    command = command_line("consumer delete", group=group, yes=True)
+    return Preview(effects=effects, command=command, confirm=group)
 
 
 async def _delete(admin: AsyncAdmin, values: Values) -> str:
@@ -134,12 +135,15 @@ async def _preview_replay(admin: AsyncAdmin, values: Values) -> Preview:
     letters = await replay_letters(admin, _job(values, is_dry=True))
     topics = sorted({letter.original_topic for letter in letters})
     who = f"{group} gets" if to == "group" else f"All groups that consume {', '.join(topics)} get"
-    one = ["--id", values["id"]] if values.get("id") else ["--count", str(REPLAYED_MAX)]
+    one = values.get("id", "")
+    command = command_line(
+        "dlq replay", group, to=to, id=one, count="" if one else str(REPLAYED_MAX)
+    )
     effects = [f"{who} {len(letters):,} messages again." if letters else "There is none to replay."]
     if len(letters) == REPLAYED_MAX:
         effects.append("There are more: the oldest go first.")
     effects.append("They also stay among the dead letters.")
-    return Preview(effects=effects, command=command("dlq", "replay", group, "--to", to, *one))
+    return Preview(effects=effects, command=command)
 
 
 async def _replay(admin: AsyncAdmin, values: Values) -> str:

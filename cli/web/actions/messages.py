@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from cli.web.actions.action import Action, Field, Preview, Values, command, to_group
+from cli.shell import command_line
+from cli.web.actions.action import Action, Field, Preview, Values, to_group
 from cli.web.writing import link
 from dledger.errors import InvalidParameterError
 from dledger.message import RESERVED_PROPERTIES, Message
@@ -20,8 +20,8 @@ def _of_message(verb: str, effects: Sequence[str]) -> Callable[..., Awaitable[Pr
         message = await admin.message(values["id"])
         shown = " ".join(message.keys) or message.message_id
         texts = [text.format(group=values["group"], message=shown) for text in effects]
-        words = ("message", verb, message.offset_message_id, "--group", values["group"])
-        return Preview(effects=texts, command=command(*words))
+        command = command_line(f"message {verb}", message.offset_message_id, group=values["group"])
+        return Preview(effects=texts, command=command)
 
     return preview
 
@@ -127,18 +127,21 @@ async def _preview_send(admin: AsyncAdmin, values: Values) -> Preview:
         f"A new message of {len(message.body):,} bytes goes to {message.topic}.",
         f"These groups get it: {', '.join(groups)}." if groups else "No group consumes the topic.",
     ]
-    options = [word for key in message.keys for word in ("--key", key)]
-    options += ["--tag", message.tags] if message.tags else []
-    for name, value in message.properties.items():
-        options += ["--property", f"{name}={value}"]
-    text = f"printf %s {shlex.quote(message.body.decode())} | "
-    return Preview(
-        effects=effects, command=text + command("produce", message.topic, "--whole", *options)
+    command = command_line(
+        "produce",
+        message.topic,
+        stdin=message.body.decode(),
+        whole=True,
+        key=message.keys,
+        tag=message.tags,
+        property=[f"{name}={value}" for name, value in message.properties.items()],
     )
+    return Preview(effects=effects, command=command)
 
 
 async def _send(admin: AsyncAdmin, values: Values) -> str:
-    await admin.interventions().send(await _message(admin, values))
+    message = await _message(admin, values)
+    await admin.interventions().send(message, original_id=values.get("id", ""))
     return f"The message was sent to {values['topic']}"
 
 

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from cli.acl_roles import ROLES, rules_of
-from cli.web.actions.action import Action, Field, Preview, Values, command
+from cli.shell import command_line
+from cli.web.actions.action import Action, Field, Preview, Values
 from cli.web.actions.users import seen_user, to_users
 from dledger.access.policies import Rule, make_rule
 from dledger.client.admin.users import UserRule, checked_rule
@@ -58,12 +59,10 @@ async def _preview_rule(admin: AsyncAdmin, values: Values) -> Preview:
     effects = [f"{name}: {rule}."]
     effects += [f"This rule ends: {old}." for old in held if old != rule]
     effects.append("It holds from the next request on, also for programs that run.")
-    options = [word for source in rule.sources for word in ("--from", source)]
-    options += [] if rule.allow else ["--deny"]
-    return Preview(
-        effects=effects,
-        command=command("acl", "grant", name, rule.resource, *rule.actions, *options),
+    command = command_line(
+        "acl grant", name, rule.resource, *rule.actions, from_=rule.sources, deny=not rule.allow
     )
+    return Preview(effects=effects, command=command)
 
 
 async def _set_rule(admin: AsyncAdmin, values: Values) -> str:
@@ -77,11 +76,8 @@ async def _preview_role(admin: AsyncAdmin, values: Values) -> Preview:
     await _held(admin, name)
     effects = [f"{name}: {rule}." for rule in rules]
     effects.append("All other rules stay.")
-    prefix = _prefix(values)
-    options = ["--prefix", prefix] if prefix else []
-    return Preview(
-        effects=effects, command=command("acl", "grant", name, "--role", values["role"], *options)
-    )
+    command = command_line("acl grant", name, role=values["role"], prefix=_prefix(values))
+    return Preview(effects=effects, command=command)
 
 
 def _of_role(values: Values) -> list[Rule]:
@@ -107,8 +103,8 @@ async def _preview_revoke(admin: AsyncAdmin, values: Values) -> Preview:
     name, resource = values["name"], values["resource"]
     held = await _held(admin, name, resource)
     effects = [f"This rule of {name} ends: {rule}." for rule in held]
-    words = ("acl", "revoke", name, resource)
-    return Preview(effects=effects or ["There is no such rule."], command=command(*words))
+    command = command_line("acl revoke", name, resource)
+    return Preview(effects=effects or ["There is no such rule."], command=command)
 
 
 async def _revoke(admin: AsyncAdmin, values: Values) -> str:

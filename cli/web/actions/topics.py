@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from broker.topics.quotas import BYTES, MESSAGES
-from cli.web.actions.action import Action, Field, Preview, Values, command, to_group, whole
+from cli.shell import command_line
+from cli.web.actions.action import Action, Field, Preview, Values, to_group, whole
 from cli.web.writing import link
 
 if TYPE_CHECKING:
@@ -20,9 +21,7 @@ async def _preview_create_topic(admin: AsyncAdmin, values: Values) -> Preview:
     effects = [f"{name} gets {queues} queues in each of {', '.join(brokers)}."]
     if name in await admin.topics():
         effects = [f"{name} exists. It has {queues} queues in each broker group afterwards."]
-    return Preview(
-        effects=effects, command=command("topic", "create", name, "--queues", str(queues))
-    )
+    return Preview(effects=effects, command=command_line("topic create", name, queues=str(queues)))
 
 
 async def _create_topic(admin: AsyncAdmin, values: Values) -> str:
@@ -37,7 +36,9 @@ async def _preview_delete_topic(admin: AsyncAdmin, values: Values) -> Preview:
     effects = [f"{count:,} messages are deleted, everywhere and for good."]
     if groups:
         effects.append(f"These groups consume it: {', '.join(groups)}.")
-    return Preview(effects=effects, command=command("topic", "delete", name, "--yes"), confirm=name)
+    return Preview(
+        effects=effects, command=command_line("topic delete", name, yes=True), confirm=name
+    )
 
 
 async def _delete_topic(admin: AsyncAdmin, values: Values) -> str:
@@ -65,21 +66,18 @@ async def _held_quotas(admin: AsyncAdmin, values: Values) -> Values:
 async def _preview_quota(_admin: AsyncAdmin, values: Values) -> Preview:
     shown = {name.rpartition(".")[2].replace("_", " "): v for name, v in _quotas(values).items()}
     effects = [f"{v or 'any number of'} {name}" for name, v in shown.items()]
-    options = (
-        "--messages",
-        values.get("messages") or "off",
-        "--bytes",
-        values.get("bytes") or "off",
-    )
+    messages, size = values.get("messages") or "off", values.get("bytes") or "off"
     if values.get("topic"):
         effects.insert(0, f"Each broker group takes for {values['topic']} at most:")
         return Preview(
-            effects=effects, command=command("topic", "quota", values["topic"], *options)
+            effects=effects,
+            command=command_line("topic quota", values["topic"], messages=messages, bytes=size),
         )
     group = values["group"]
     effects.insert(0, f"Each replica gives {group} at most:")
     return Preview(
-        effects=effects, command=command("consumer", "quota", "--group", group, *options)
+        effects=effects,
+        command=command_line("consumer quota", group=group, messages=messages, bytes=size),
     )
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from cli.web.actions.action import Action, Field, Preview, Values, command
+from cli.shell import command_line
+from cli.web.actions.action import Action, Field, Preview, Values
 from dledger.access.credentials import make_secret
 from dledger.errors import NotFoundError
 
@@ -29,7 +30,7 @@ async def seen_user(admin: AsyncAdmin, name: str) -> UserDescription:
 async def _preview_create_user(_admin: AsyncAdmin, values: Values) -> Preview:
     name = values["name"]
     effects = [f"{name} can log in, and may do nothing yet.", "The secret is shown once."]
-    return Preview(effects=effects, command=command("user", "create", name))
+    return Preview(effects=effects, command=command_line("user create", name))
 
 
 async def _create_user(admin: AsyncAdmin, values: Values) -> str:
@@ -44,8 +45,8 @@ async def _preview_switch_user(admin: AsyncAdmin, values: Values) -> Preview:
     effects = [
         f"{name} may connect again." if is_on else f"All programs of {name} are out at once."
     ]
-    option = "--enable" if is_on else "--disable"
-    return Preview(effects=effects, command=command("user", "update", name, option))
+    command = command_line("user update", name, enable=is_on, disable=not is_on)
+    return Preview(effects=effects, command=command)
 
 
 async def _switch_user(admin: AsyncAdmin, values: Values) -> str:
@@ -58,7 +59,7 @@ async def _preview_delete_user(admin: AsyncAdmin, values: Values) -> Preview:
     name = values["name"]
     await seen_user(admin, name)
     effects = [f"{name} and all his rules are deleted. His programs are out at once."]
-    return Preview(effects=effects, command=command("user", "delete", name), confirm=name)
+    return Preview(effects=effects, command=command_line("user delete", name), confirm=name)
 
 
 async def _delete_user(admin: AsyncAdmin, values: Values) -> str:

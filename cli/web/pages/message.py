@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -59,7 +60,7 @@ async def message(console: Console, request: Request, session: Session) -> Respo
 async def body(console: Console, request: Request, session: Session) -> Response:
     """A message's body as a file: never shown by the browser, whatever it claims to be."""
     found = await find(session.viewer.admin, request)
-    name = f"{found.message_id}.bin"
+    name = re.sub(r"[^A-Za-z0-9_-]", "_", found.message_id[:128]) + ".bin"  # set by the producer
     return Response(
         found.body,
         media_type="application/octet-stream",
