@@ -14,11 +14,15 @@ SEED     ?= 1
 # Test processes side by side; above four, tests that measure time get into each other's way.
 JOBS     ?= auto
 PYTEST   := -m pytest -q -n $(JOBS) --maxprocesses 4 --dist worksteal
+# NO_SKIPS=1 turns every skipped test into a failure.
+PYTEST   += $(if $(NO_SKIPS),-p tests.support.no_skips)
+# tests/setup.sh puts programs here.
+export PATH := $(PATH):$(CURDIR)/build/tools
 
 .PHONY: help demo test test-quick jepsen-smoke jepsen-full check-checkers check-controls bench \
 	bench-all bench-growth bench-peers lint fmt docs definitions wheel clean
 .PHONY: mutants test-other test-properties interop interop-java interop-go interop-node interop-apache \
-	interop-kombu interop-standstill interop-traces test-late-sockets
+	interop-kombu interop-standstill interop-traces test-late-sockets test-lowest
 
 help:
 	@echo "make demo   a three-replica cluster that survives kill -9 of its leader"
@@ -26,6 +30,7 @@ help:
 	@echo "make test-properties   properties with many more examples, for a night; TIMES=50"
 	@echo "make test-late-sockets   the tests while sockets are ready late by chance; SEED=1"
 	@echo "make test-other   the unit tests with another Python, OTHER=3.14"
+	@echo "make test-lowest   the README's commands with the oldest allowed dependencies"
 	@echo "make jepsen-smoke   clusters of real processes under faults, judged; at most 6 minutes"
 	@echo "make jepsen-full    the same with every fault and workload; about an hour"
 	@echo "make check-checkers   the history checkers against brute force, and their speed"
@@ -64,16 +69,23 @@ test: $(STAMP)
 test-quick: $(STAMP)
 	$(BIN)/python $(PYTEST) tests/unit tests/property
 
-# The unit tests with another Python: one from conda-forge, where micromamba is installed.
+# The unit tests with another Python, which micromamba installs from conda-forge.
 OTHER ?= 3.14
 test-other:
-	@command -v micromamba >/dev/null || { echo "skipped: micromamba is not installed"; exit 0; }; \
-	set -e; test -x build/python-$(OTHER)/bin/python \
-		|| micromamba create --yes --quiet -p build/python-$(OTHER) -c conda-forge python=$(OTHER) \
-		|| { echo "skipped: micromamba cannot install Python $(OTHER)"; exit 0; }; \
+	test -x build/python-$(OTHER)/bin/python \
+		|| micromamba create --yes --quiet -p build/python-$(OTHER) -c conda-forge python=$(OTHER)
 	$(MAKE) build/venv-$(OTHER)/.installed VENV=build/venv-$(OTHER) \
-		PYTHON=build/python-$(OTHER)/bin/python; \
-	PYTHONTZPATH= build/venv-$(OTHER)/bin/python $(PYTEST) tests/unit  # its own path is not absolute
+		PYTHON=build/python-$(OTHER)/bin/python
+	@# The time zone path of that Python is not absolute.
+	PYTHONTZPATH= build/venv-$(OTHER)/bin/python $(PYTEST) tests/unit
+
+test-lowest: $(STAMP)
+	$(PYTHON) -m venv --clear build/venv-lowest
+	$(BIN)/uv pip install --quiet --python build/venv-lowest/bin/python --resolution lowest-direct \
+		-r pyproject.toml --extra celery --extra console --extra opentelemetry --extra taskiq
+	build/venv-lowest/bin/python -m pip install --quiet --disable-pip-version-check --no-deps .
+	@rm -rf dledger_mq.egg-info
+	build/venv-lowest/bin/python tests/readme.py
 
 # Properties with so many times the examples that the tests try, and others each time.
 TIMES ?= 50

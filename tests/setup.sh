@@ -1,28 +1,39 @@
 #!/bin/sh
-# Installs what tests look at the web console with: a browser, as root on Debian or a relative of it,
-# and axe-core, with npm, into build/. Elsewhere it says what is missing and ends well: these tests
-# are skipped then.
+# Install the programs that some tests need: Chromium, systemd-analyze and promtool (as root on Debian
+# or a derivative) and axe-core (with npm). A program that cannot be installed is reported; its tests
+# are then skipped, or fail with NO_SKIPS=1.
 set -eu
 cd "$(dirname "$0")/.."
 AXE_VERSION=4.14.1
 
 if ! [ -f build/axe-core/node_modules/axe-core/axe.min.js ]; then
-    if ! command -v npm >/dev/null 2>&1; then
-        echo "tests: no npm (the web console's accessibility is not checked)" >&2
-    elif ! npm install --silent --no-save --prefix build/axe-core "axe-core@$AXE_VERSION" >&2; then
-        echo "tests: could not install axe-core (accessibility is not checked)" >&2
-    fi
+    npm install --silent --no-save --prefix build/axe-core "axe-core@$AXE_VERSION" >&2 \
+        || echo "tests: could not install axe-core with npm" >&2
 fi
 
-if command -v chromium >/dev/null 2>&1 || [ -n "${CHROMIUM:-}" ]; then
+has() { command -v "$1" >/dev/null 2>&1; }
+missing=""
+has chromium || [ -n "${CHROMIUM:-}" ] || missing="$missing chromium fonts-dejavu-core"
+has systemd-analyze || missing="$missing systemd"
+[ -n "$missing" ] || ! [ -x build/tools/promtool ] || exit 0
+if [ "$(id -u)" != 0 ] || ! has apt-get; then
+    echo "tests: only root on Debian can install the missing programs:$missing promtool" >&2
     exit 0
 fi
-if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null 2>&1; then
-    echo "tests: no chromium (the web console is not looked at)" >&2
-    exit 0
-fi
-echo "tests: installing chromium" >&2
+
 export DEBIAN_FRONTEND=noninteractive
-if ! { apt-get -qq update && apt-get -qq install -y --no-install-recommends chromium fonts-dejavu-core; } >&2; then
-    echo "tests: could not install chromium (the web console is not looked at)" >&2
+apt-get -qq update >&2 || true
+if [ -n "$missing" ]; then
+    # shellcheck disable=SC2086 # a list of words
+    apt-get -qq install -y --no-install-recommends $missing >&2 \
+        || echo "tests: could not install$missing" >&2
+fi
+if ! [ -x build/tools/promtool ]; then
+    # Installing the package would start a Prometheus server, so only the tool is extracted.
+    mkdir -p build/tools
+    cd build/tools
+    { apt-get -qq download prometheus \
+        && dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x --strip-components 3 ./usr/bin/promtool
+    } >&2 || echo "tests: could not install promtool" >&2
+    rm -f prometheus_*.deb
 fi
