@@ -11,6 +11,7 @@ from cli.asking import ask, require_group
 from cli.console import duration, say, say_json, say_table
 from cli.options import JsonOption, NameserverOption
 from cli.reasons import Reasons, moment
+from dledger.escaping import escape_line
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -63,7 +64,8 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
         say_json({"group": group, "queues": rows, "retries": waiting})
         return
     for timer in timers:
-        say(f"{timer.keys or timer.unique_key} {reasons.of_retry(timer).say(moment)}")
+        when = reasons.of_retry(timer).say(moment)
+        say(escape_line(f"{timer.keys or timer.unique_key} {when}"))
     if not rows:
         say(f"nothing waits for {group}")
         return

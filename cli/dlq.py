@@ -16,6 +16,7 @@ from cli.options import JsonOption, NameserverOption
 from cli.streams.message_json import message_to_json
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.errors import NotFoundError
+from dledger.escaping import escape_line
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -156,7 +157,8 @@ def replay(
     if dry_run:
         for letter in letters:
             target = f"group {group}" if to == "group" else f"topic {letter.original_topic}"
-            say(f"would send {letter.message.message_id} of {letter.original_topic} to {target}")
+            what = escape_line(f"{letter.message.message_id} of {letter.original_topic}")
+            say(f"would send {what} to {target}")
     say(f"{'would replay' if dry_run else 'replayed'} {len(letters):,} dead letters of {group}")
 
 

@@ -11,6 +11,7 @@ from cli.console import say, say_json, say_table
 from cli.options import JsonOption, NameserverOption
 from cli.reasons import Reasons, moment
 from cli.streams.message_json import message_to_json
+from dledger.escaping import escape_line
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -42,7 +43,7 @@ def explain(
         say_json(_to_json(found, became))
         return
     message = found.message
-    say(f"message      {message.message_id}")
+    say(f"message      {escape_line(message.message_id)}")
     say(f"queue        {message.topic} {message.broker_name} {message.queue_id}")
     say(f"offset       {message.queue_offset}  (physical {message.physical_offset})")
     entry = "unknown" if found.index is None else f"{found.index} of term {found.term}"
