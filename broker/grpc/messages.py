@@ -21,6 +21,8 @@ _DELAYS: Final = (
 _AFTER: Final = frozenset((Property.TIMER_DELAY_SECONDS, Property.TIMER_DELAY_MS))
 _HIDDEN: Final = RESERVED_PROPERTIES | {Property.SHARDING_KEY, TRACE_CONTEXT}
 _INT32_MAX: Final = 2**31 - 1
+_TIME_MAX_MS: Final = 253_402_300_799_999  # the end of the year 9999, as for protobuf's Timestamp
+_DIGITS_MAX: Final = 19
 _COMPRESSED: Final = int(MessageFlag.COMPRESSED)
 
 
@@ -32,6 +34,9 @@ def encode_message(
     into: pb.Message | None = None,
 ) -> pb.Message:
     """Returns a message as clients get it; its body as its producer gave it.
+
+    Numbers that the producer chose are clamped to the range of their fields: an error here, or in
+    the client's decoder, would fail every message of the response.
 
     Args:
         message: As read; its body is inflated where it stands.
@@ -53,13 +58,17 @@ def encode_message(
     properties.body_digest.checksum = digest(message.body)
     properties.body_encoding = Encoding.IDENTITY if is_whole else Encoding.GZIP
     properties.message_type = _type(named)
-    set_time(properties.born_timestamp, message.born_timestamp_ms)
+    born_ms = message.born_timestamp_ms
+    if not 0 <= born_ms <= _TIME_MAX_MS:
+        born_ms = 0 if born_ms < 0 else _TIME_MAX_MS
+    set_time(properties.born_timestamp, born_ms)
     properties.born_host = message.born_host
     set_time(properties.store_timestamp, message.store_timestamp_ms)
     properties.store_host = message.store_host
     properties.queue_id = message.queue_id
     properties.queue_offset = message.queue_offset
-    properties.delivery_attempt = message.reconsume_times + 1
+    retries = message.reconsume_times
+    properties.delivery_attempt = retries + 1 if retries < _INT32_MAX else _INT32_MAX
     properties.keys.extend(message.keys)
     if receipt_handle:
         properties.receipt_handle = receipt_handle
@@ -69,14 +78,14 @@ def encode_message(
     if message_group := named.get(Property.SHARDING_KEY):
         properties.message_group = message_group
     if (priority := named.get(Property.PRIORITY, "")).isdecimal():
-        properties.priority = min(int(priority), _INT32_MAX)
+        properties.priority = _clamped(priority, _INT32_MAX)
     if trace_context := named.get(TRACE_CONTEXT):
         properties.trace_context = trace_context
     deliver_ms = named.get(Property.TIMER_DELIVER_MS, "")
     if not deliver_ms and not _AFTER.isdisjoint(named):
         deliver_ms = named.get(Property.TIMER_OUT_MS, "")
     if deliver_ms.isascii() and deliver_ms.isdigit():
-        set_time(properties.delivery_timestamp, int(deliver_ms))
+        set_time(properties.delivery_timestamp, _clamped(deliver_ms, _TIME_MAX_MS))
     dead_topic = named.get(Property.DEAD_LETTER_ORIGIN_TOPIC)
     dead_id = named.get(Property.DEAD_LETTER_ORIGIN_MESSAGE_ID)
     if dead_topic and dead_id:
@@ -102,6 +111,10 @@ def set_time(time: pb.Timestamp, time_ms: int) -> None:
 def milliseconds(time: pb.Duration | pb.Timestamp) -> int:
     """Returns a duration, or a time since the epoch; what is less than one is cut off."""
     return time.seconds * 1000 + time.nanos // 1_000_000
+
+
+def _clamped(digits: str, maximum: int) -> int:
+    return maximum if len(digits) > _DIGITS_MAX else min(int(digits), maximum)
 
 
 def _type(named: dict[str, str]) -> MessageType:

@@ -125,3 +125,25 @@ def test_times_before_the_epoch_and_less_than_a_millisecond() -> None:
     set_time(time, -1)
     assert milliseconds(time) == -1
     assert milliseconds(pb.Duration(nanos=999_999)) == 0
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"properties": {"_SYS_MSG_PRIORITY_": "9" * 5000}},
+        {"properties": {"TIMER_DELIVER_MS": "9" * 30}},
+        {"properties": {"TIMER_DELIVER_MS": "9" * 5000}},
+        {"properties": {"TIMER_DELAY_MS": "0", "TIMER_OUT_MS": "9" * 18}},
+        {"reconsume_times": 2**31 - 1},
+        {"born_timestamp_ms": 2**63 - 1},
+        {"born_timestamp_ms": -(2**63)},
+    ],
+    ids=range(7),
+)
+def test_numbers_out_of_range_do_not_fail_the_response(fields: dict[str, object]) -> None:
+    message = encode_message(received(**fields), TOPIC)
+    assert message.body == b"four"
+    properties = message.system_properties
+    assert properties.delivery_attempt > 0
+    for time in (properties.born_timestamp, properties.delivery_timestamp):
+        assert 0 <= time.seconds < 253_402_300_800, "clients convert times up to the year 9999"
