@@ -44,7 +44,10 @@ class PublishBatch:
                 raise BatchPublishError(text) from error
 
     async def _send(self, waiting: list[tuple[dict[str, Any], Place]]) -> None:
-        sending = [self.channel.sending(message, place) for message, place in waiting]
+        async def send(message: dict[str, Any], place: Place) -> None:
+            await self.channel.sending(message, place)  # an invalid message fails only this task
+
+        sending = [send(message, place) for message, place in waiting]
         results = await asyncio.gather(*sending, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException):

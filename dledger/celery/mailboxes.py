@@ -143,8 +143,8 @@ class Mailbox:
     def _arrived(self, message: ReceivedMessage, bindings: Sequence[Binding]) -> None:
         try:
             payload = to_payload(message)
-        except ValueError:
-            logger.warning("no message of kombu's: topic=%s", message.topic)
+        except ValueError as error:
+            logger.warning("malformed message skipped: topic=%s error=%s", message.topic, error)
             return
         how = published(payload)
         if has_expired(payload, message) or not any(binding.wants(*how) for binding in bindings):

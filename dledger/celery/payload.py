@@ -6,6 +6,7 @@ byte for byte: to be read by people and by other programs.
 
 from __future__ import annotations
 
+import base64
 import datetime
 import json
 import time
@@ -65,14 +66,29 @@ def to_payload(message: ReceivedMessage) -> dict[str, Any]:
     """Returns what kombu's virtual channels understand.
 
     Raises:
-        ValueError: kombu did not make it.
+        ValueError: The message is malformed; kombu or the functions below would fail on it.
     """
     head, _, body = message.body.partition(b"\n")
-    payload = loads(head.decode()) if _MARK in head else json.loads(head.decode())
+    try:
+        payload = loads(head.decode()) if _MARK in head else json.loads(head.decode())
+    except Exception as error:  # also from the decoders of custom types, and RecursionError
+        raise ValueError(f"the envelope cannot be decoded: {error!r}") from error
     if not isinstance(payload, dict) or not isinstance(payload.get("properties"), dict):
-        raise ValueError("no message of kombu's")
+        raise ValueError("the envelope has no properties")
+    properties = payload["properties"]
+    info = properties.setdefault("delivery_info", {})
+    if not isinstance(info, dict) or not isinstance(payload.get("headers") or {}, dict):
+        raise ValueError("delivery_info and headers must be JSON objects")
+    if expiration := properties.get("expiration"):
+        try:
+            float(expiration)
+        except (TypeError, ValueError, OverflowError):
+            raise ValueError("expiration must be a number of milliseconds") from None
+    if encoding := properties.get("body_encoding"):
+        if encoding != "base64":
+            raise ValueError("body_encoding must be base64 or absent")
+        base64.b64decode(body)  # raises a ValueError here, not in kombu's event loop
     payload["body"] = body
-    info = payload["properties"].setdefault("delivery_info", {})
     info["redelivered"] = message.reconsume_times > 0
     return payload
 

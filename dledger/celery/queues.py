@@ -33,6 +33,7 @@ class SharedQueue:
         supply: Supply,
     ) -> None:
         self._link = link
+        self._topic = group  # the queue's own topic has the name of its group
         self._bindings = [binding for found in bindings.values() for binding in found]
         self._supply = supply
         self._reader: Reader | None = None
@@ -86,9 +87,9 @@ class SharedQueue:
         message = held.message
         try:
             payload = to_payload(message)
-        except ValueError:
-            text = "no message of kombu's, it ends as a dead letter: topic=%s id=%s"
-            logger.error(text, message.topic, message.message_id)
+        except ValueError as error:
+            text = "malformed message moved to the dead-letter queue: topic=%s id=%s error=%s"
+            logger.error(text, message.topic, message.message_id, error)
             self._supply.holds.end(held, Ending.DEAD)
             return None
         if has_expired(payload, message) or not self._wants(message.topic, payload):
@@ -112,6 +113,8 @@ class SharedQueue:
             self._supply.holds.end(held, Ending.DONE)
 
     def _wants(self, topic: str, payload: dict[str, Any]) -> bool:
+        if topic == self._topic:
+            return True  # no other queue is responsible for it
         how = published(payload)
         return any(
             binding.place.topic == topic and binding.wants(*how) for binding in self._bindings

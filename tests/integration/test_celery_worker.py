@@ -13,7 +13,7 @@ from celery.exceptions import Reject
 from click.testing import CliRunner
 from kombu import Exchange, Queue
 
-from dledger import Admin
+from dledger import Admin, Message, Producer
 from dledger.celery import payload
 from dledger.testing import LocalCluster
 from tests.support.celery_workers import start_worker
@@ -172,6 +172,55 @@ def test_a_batch_is_sent_at_once_or_not_at_all(app):
             queue.put("never")
             raise KeyError
         assert queue.clear() == 100
+
+
+def test_an_invalid_message_in_a_publish_batch_fails_alone(app):
+    with app.connection() as connection, connection.SimpleQueue("partly") as queue:
+        with pytest.raises(kombu.exceptions.BatchPublishError), queue.producer.batch():
+            queue.put("before")
+            queue.put("invalid", headers={"eta": "tomorrow"})
+            queue.put("after")
+        assert queue.qsize() == 2
+
+
+MALFORMED = [
+    b'{"properties": {"expiration": "soon"}}',
+    b'{"properties": {"expiration": [1]}}',
+    b'{"properties": {"delivery_info": 1}}',
+    b'{"properties": {"body_encoding": "rot13"}}',
+    b'{"properties": {"body_encoding": "base64"}}',
+    b'{"properties": {}, "headers": [1]}',
+    b'{"properties": {}, "x": {"__type__": "datetime", "__value__": 1}}',
+    b"[" * 100_000,
+]
+
+
+@pytest.mark.parametrize("number", range(len(MALFORMED)))
+def test_a_malformed_message_is_dead_lettered_alone(cluster, number):
+    name = f"malformed-{number}"
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic(name, queue_count=1)
+        with kombu.Connection(f"dledger://{cluster.nameserver}") as connection:
+            queue = connection.SimpleQueue(name)
+            queue.put("before")
+            with Producer(nameserver=cluster.nameserver) as producer:
+                producer.send(Message(name, MALFORMED[number] + b"\nx"))
+            queue.put("after")
+            for expected in ("before", "after"):
+                message = queue.get(timeout=DEADLINE_S)
+                assert message.payload == expected
+                message.ack()
+            wait_until(lambda: dead_letters(admin, name) == 1)
+
+
+def test_a_message_without_routing_information_is_delivered(cluster):
+    with kombu.Connection(f"dledger://{cluster.nameserver}") as connection:
+        queue = connection.SimpleQueue("foreign")
+        with Producer(nameserver=cluster.nameserver) as producer:
+            producer.send(Message("foreign", b'{"properties": {}}\nfrom another program'))
+        message = queue.get(timeout=DEADLINE_S)
+        assert message.body == b"from another program"
+        message.ack()
 
 
 def test_what_is_urgent_comes_first(app):
