@@ -167,7 +167,7 @@ class DLedgerBroker(AsyncBroker):
             try:
                 while held:
                     task = held.popleft()
-                    yield AckableMessage(data=task.message.body, ack=_Ack(holds, task))
+                    yield AckableMessage(data=task.message.body, ack=_Ack(self, holds, task))
             finally:
                 for task in held:  # nobody has asked for these
                     holds.end(task, Ending.AGAIN)
@@ -213,16 +213,31 @@ class _Ack:
 
     If it never is (a middleware has failed, say) and nobody can any more, the task comes again.
     Taskiq itself lets go of a task only when it has got the next one.
+
+    Taskiq also acknowledges, without running it, a task that it cannot parse or does not know.
+    Such a task goes to the dead-letter queue, from where it can be replayed.
     """
 
-    def __init__(self, holds: Holds, held: Held) -> None:
+    def __init__(self, broker: AsyncBroker, holds: Holds, held: Held) -> None:
+        self._broker = broker
         self._holds = holds
         self._held = held
         self._loop = asyncio.get_running_loop()
 
     async def __call__(self) -> None:
         """Returns when the broker knows."""
-        await self._holds.acknowledge(self._held)
+        await self._holds.acknowledge(
+            self._held, Ending.DONE if self._is_runnable() else Ending.DEAD
+        )
+
+    def _is_runnable(self) -> bool:
+        """Repeats the checks that Taskiq's receiver makes before it runs a task."""
+        try:
+            task = self._broker.formatter.loads(self._held.message.body)
+            task.parse_labels()
+        except Exception:  # Taskiq has logged it
+            return False
+        return self._broker.find_task(task.task_name) is not None
 
     def __del__(self) -> None:
         """Notes that nobody has the task any more. Any thread."""

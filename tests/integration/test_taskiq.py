@@ -9,6 +9,7 @@ import pytest
 from taskiq import SimpleRetryMiddleware, SmartRetryMiddleware, TaskiqMiddleware
 from taskiq.api import run_receiver_task
 
+from dledger import AsyncAdmin, AsyncProducer, Message
 from dledger.errors import ConfigError
 from dledger.taskiq import DLedgerBroker
 from dledger.testing import LocalCluster
@@ -113,6 +114,39 @@ def test_what_nobody_can_acknowledge_comes_again(cluster, monkeypatch):
             await until(lambda: set(ran) == {1, 2})
 
     asyncio.run(main())
+
+
+async def test_unknown_and_unparsable_tasks_are_dead_lettered(cluster):
+    place = {"nameserver": cluster.nameserver, "queue_name": "unknown", "prefetch": 4}
+    worker, newer = DLedgerBroker(**place), DLedgerBroker(**place)
+    ran = asyncio.Event()
+
+    @worker.task
+    async def known():
+        ran.set()
+
+    @newer.task
+    async def added_later(): ...
+
+    async with (
+        AsyncProducer(nameserver=cluster.nameserver) as producer,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+
+        async def dead_letter_count():
+            return sum(queue.count for queue in await admin.dead_letters().queues("unknown"))
+
+        async def has_both():
+            return await dead_letter_count() >= 2
+
+        await added_later.kiq()
+        await newer.shutdown()
+        await producer.send(Message("unknown", b"{oops"))
+        async with working(worker):
+            await known.kiq()
+            await until(ran.is_set)
+            await until(has_both)
+        assert await dead_letter_count() == 2
 
 
 def test_what_makes_no_sense_is_refused():

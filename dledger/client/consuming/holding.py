@@ -154,9 +154,9 @@ class Holds:
         for receiver, batch in together.items():
             self._endings.spawn(self._end_together(receiver, batch), "messages acknowledged")
 
-    async def acknowledge(self, held: Held) -> None:
-        """Lets go of a message that is processed, and waits until the broker knows."""
-        self.end(held, Ending.DONE)
+    async def acknowledge(self, held: Held, ending: Ending = Ending.DONE) -> None:
+        """Settles a message as `end` does, and waits until the broker knows."""
+        self.end(held, ending)
         await held.ended.wait()
 
     def forget(self, held: Held) -> None:
