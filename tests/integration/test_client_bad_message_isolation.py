@@ -7,6 +7,7 @@ import pytest
 
 from dledger import (
     Admin,
+    AsyncAdmin,
     AsyncProducer,
     AsyncPullConsumer,
     AsyncSimpleConsumer,
@@ -15,6 +16,8 @@ from dledger import (
     MessageQueue,
     SimpleConsumer,
 )
+from dledger.client.sending import encoding
+from dledger.codes import MessageFlag
 from dledger.testing import AsyncLocalCluster, LocalCluster
 from tests.support.consuming import committed, consumer, running, sync_consumer
 from tests.support.fake_cluster import FakeCluster
@@ -119,3 +122,21 @@ def test_a_failed_batch_of_several_queues_is_split_in_a_synchronous_consumer():
             reader.run_batches(insert, count_max=12, wait_s=600)
         assert sorted(calls[1:]) == [[(number, 0)] for number in range(12)]
         assert not cluster.group.sent_back
+
+
+async def test_a_lookup_by_key_returns_a_corrupt_compressed_body_as_stored(monkeypatch):
+    monkeypatch.setattr(
+        encoding, "compress_body", lambda _body: (b"corrupt", int(MessageFlag.COMPRESSED))
+    )
+    async with AsyncLocalCluster(replicas=1) as cluster:
+        await cluster.create_topic("t", queue_count=1)
+        async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+            await producer.send(Message("t", b"good", keys=["k"]))
+            corrupt = await producer.send(Message("t", b"x" * 100_000, keys=["k"]))
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            in_topic = await admin.messages_by_key("t", "k")
+            anywhere = (await admin.waiting().find("k")).found["broker-a"]
+            by_id = await admin.message(corrupt.offset_message_id)
+        for found in (in_topic, anywhere):
+            assert sorted(message.body for message in found) == [b"corrupt", b"good"]
+        assert by_id.body == b"corrupt"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dledger.client.admin.asking import Asking
+from dledger.client.consuming.bodies import decode_messages, open_body
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
@@ -12,7 +13,6 @@ from dledger.errors import (
 )
 from dledger.message import (
     ReceivedMessage,
-    decode_run,
     decode_stored,
     parse_offset_message_id,
 )
@@ -83,7 +83,7 @@ class MessageAdmin(Asking):
                 if error.code != ResponseCode.QUERY_NOT_FOUND:
                     raise
                 continue
-            found += decode_run(response.body, broker_name=name)
+            found += decode_messages(response.body, name)
         # Index entries are hashes at some brokers: only the message itself tells.
         matching = [
             message
@@ -115,13 +115,16 @@ class MessageAdmin(Asking):
                     response = await self._call_address(
                         address, RequestCode.VIEW_MESSAGE_BY_ID, header
                     )
-                    message = decode_stored(response.body, broker_name=data.broker_name)
+                    message = decode_stored(
+                        response.body, broker_name=data.broker_name, decompress=False
+                    )
                 except NotPermittedError as error:
                     refusal = error
                     continue
                 except DLedgerError:
                     continue
                 if message.offset_message_id == message_id.upper():
+                    open_body(message)
                     return message
         if refusal is not None:
             raise refusal

@@ -14,11 +14,12 @@ import msgspec
 
 from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.session import ClientSession
+from dledger.client.consuming.bodies import decode_messages
 from dledger.client.consuming.filters import subscribe
 from dledger.client.consuming.puller import Puller
 from dledger.codes import REPLAY_GROUP, RETRY_PREFIX, RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError
-from dledger.message import ReceivedMessage, decode_run, inflate
+from dledger.message import ReceivedMessage, inflate
 from dledger.model import GroupConfig, MessageQueue
 from dledger.remoting.admin_headers import (
     BacklogHeader,
@@ -136,7 +137,7 @@ class Waiting:
         """Returns the newest messages with a key or unique key, whatever their topics."""
         header = FindMessagesHeader(key=key)
         parts = await self._everywhere(RequestCode.FIND_MESSAGES, to_ext(header), bytes)
-        found = {name: decode_run(body, broker_name=name) for name, body in parts.found.items()}
+        found = {name: decode_messages(body, name) for name, body in parts.found.items()}
         return Parts(found, parts.missing)
 
     async def message_at(self, queue: MessageQueue, offset: int) -> ReceivedMessage | None:

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 import logging
 
-from dledger.message import ReceivedMessage, inflate
+from dledger.message import ReceivedMessage, decode_run, inflate
 
 logger = logging.getLogger(__name__)
+
+
+def decode_messages(buffer: bytes, broker_name: str) -> list[ReceivedMessage]:
+    """Decodes the messages of a response; a corrupt compressed body stays as it is stored."""
+    compressed: list[ReceivedMessage] = []
+    messages = decode_run(buffer, broker_name=broker_name, packed=compressed)
+    for message in compressed:
+        open_body(message)
+    return messages
 
 
 def open_body(message: ReceivedMessage) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consuming.ack_batches import AckBatches, settle
-from dledger.client.consuming.bodies import open_body
+from dledger.client.consuming.bodies import decode_messages
 from dledger.client.consuming.filters import MATCH_ALL, Subscription
 from dledger.codes import EXT_NO_FORWARD, RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import (
@@ -27,7 +27,6 @@ from dledger.message import (
     ReceiptHandle,
     ReceivedMessage,
     decode_receipt,
-    decode_run,
     decode_start_offsets,
     retry_mark,
 )
@@ -193,10 +192,7 @@ class Popper:
     def _messages(self, source: Source, answer: Command) -> list[ReceivedMessage]:
         header = answer.header(PopMessageResponse)
         starts = decode_start_offsets(header.start_offsets)
-        packed: list[ReceivedMessage] = []
-        found = decode_run(answer.body, broker_name=source.broker_name, packed=packed)
-        for message in packed:
-            open_body(message)
+        found = decode_messages(answer.body, source.broker_name)
         for message in found:
             # Brokers that move what comes again into a topic of its own send it with its handle.
             if Property.POP_CHECKPOINT in message.properties:
