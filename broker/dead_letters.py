@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 from broker import names
 from broker.sending.room import RETRY_HISTORY, RETRY_REASON, make_fit, make_room
 from dledger.message import (
+    RECONSUME_TIMES_MAX,
     Property,
     ReceivedMessage,
     decode_properties,
@@ -94,7 +95,8 @@ def send_back(
     """
     limit = group.retry_max if reconsume_max is None or reconsume_max < 0 else reconsume_max
     is_dead = delay_level < 0 or 0 <= limit <= message.reconsume_times
-    times, retry_topic = message.reconsume_times + 1, names.retry_topic(group.name)
+    times = min(message.reconsume_times + 1, RECONSUME_TIMES_MAX)
+    retry_topic = names.retry_topic(group.name)
     properties = dict(message.properties)
     properties.setdefault(Property.RETRY_TOPIC, message.topic)
     properties.setdefault(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)

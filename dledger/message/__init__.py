@@ -52,6 +52,7 @@ from dledger.message.receipt import (
 from dledger.message.records import (
     PHYSICAL_OFFSET_AT,
     QUEUE_OFFSET_AT,
+    RECONSUME_TIMES_MAX,
     STORE_TIMESTAMP_AT,
     STORED_SIZE_AT,
     STORED_SIZE_MIN,
@@ -81,6 +82,7 @@ __all__ = [
     "ORDER_REVIVE_QUEUE",
     "PHYSICAL_OFFSET_AT",
     "QUEUE_OFFSET_AT",
+    "RECONSUME_TIMES_MAX",
     "RESERVED_PROPERTIES",
     "STORED_SIZE_AT",
     "STORED_SIZE_MIN",

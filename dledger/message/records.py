@@ -40,6 +40,7 @@ _BORN_TIMESTAMP_AT = 40
 STORE_TIMESTAMP_AT = 56  # with an IPv4 born host; `stored_store_timestamp` knows both
 _RECONSUME_TIMES_AT = 72  # with IPv4 hosts
 STORED_SIZE_MIN = 91  # version 1, IPv4, nothing in it
+RECONSUME_TIMES_MAX = 2**31 - 1  # a producer may start the count here, so increments saturate
 
 MAGIC_V1 = 0xDAA320A7
 _MAGIC_V2 = 0xDAA320AB
@@ -443,7 +444,7 @@ def with_reconsume_times(stored: _Buffer, times: int) -> bytes:
         RemoteProtocolError: The message is torn.
     """
     copy = bytearray(stored)
-    _I32.pack_into(copy, _reconsume_times_at(stored), times)
+    _I32.pack_into(copy, _reconsume_times_at(stored), min(times, RECONSUME_TIMES_MAX))
     return bytes(copy)
 
 

@@ -125,3 +125,7 @@ def test_sends_to_the_retry_topic_end_after_the_maximum() -> None:
     assert is_beyond_retries(GROUP, reconsume_times=4, reconsume_max=None)
     assert not is_beyond_retries(GROUP, reconsume_times=4, reconsume_max=16)
     assert without_delay("DELAY\x013\x02a\x01b\x02") == "a\x01b\x02"
+
+
+def test_the_retry_count_saturates_so_that_the_message_can_be_stored() -> None:
+    assert back(message(2**31 - 1)).reconsume_times == 2**31 - 1

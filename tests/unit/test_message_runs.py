@@ -111,3 +111,8 @@ def test_a_run_that_is_cut_off_is_an_error() -> None:
     body = b"".join(record(number, KEY % number) for number in range(5))
     for end in range(len(body)):
         check(body[:end])
+
+
+def test_the_retry_count_of_a_redelivered_message_saturates() -> None:
+    stored = m.with_reconsume_times(record(0, b""), 2**31)
+    assert m.stored_reconsume_times(stored) == 2**31 - 1
