@@ -16,6 +16,7 @@ from cli.cluster.local_files import load_layout, save_layout
 from cli.console import note, say, say_json
 from cli.errors import CommandError, UsageError
 from cli.options import DEFAULT_DATA, JsonOption, hosts_plan, trusted, trusted_replica
+from cli.shell import command_line
 from dledger.config import expand_path
 
 if TYPE_CHECKING:
@@ -178,7 +179,7 @@ def restore(
     if json_output:
         say_json(done)
     elif data is not None:
-        say(f"start it: dledger up --data {data}")
+        say(f"start it: {command_line('up', data=str(data))}")
 
 
 def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
@@ -226,7 +227,7 @@ def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> Non
         "then the highest entry"
     )
     say(f"then stop what is left of {group} for good, move its data away, and create a new group:")
-    say(f"    dledger restore {target} --cluster PLAN      on each host of the plan")
+    say(f"    {command_line('restore', str(target), cluster='PLAN')}      on each host of the plan")
 
 
 class _Progress:

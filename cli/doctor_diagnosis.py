@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from cli.shell import command_line
 from dledger.tls.expiry import WARNING_DAYS
 
 ENTRIES_BEHIND_MAX = 10_000
@@ -144,7 +145,7 @@ def diagnose(
     findings = [*_nameservers(nameservers, unwelcome or {})]
     for group in sorted(set(remembered) - {each.group for each in replicas}):
         text = f"{group}: none of its replicas is registered; if it was shut down for good: "
-        text += f"dledger group forget {group}"
+        text += command_line("group forget", group)
         findings.append(Finding(check="quorum", level=Level.PROBLEM, text=text))
     for group in sorted({each.group for each in replicas}):
         members = [each for each in replicas if each.group == group]
