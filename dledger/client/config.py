@@ -54,7 +54,8 @@ class SessionConfig:
         route_poll_s: How often known routes are asked for again without a reason to.
         heartbeat_s: How often brokers are told that this client lives.
         leader_poll_s: Pause between two rounds of asking a group's replicas who leads it, while
-            nobody does. It bounds what a fail-over costs beyond the election itself.
+            nobody does. It bounds what a fail-over costs beyond the election itself. The first
+            nine pauses are a third as long.
         probe_timeout_s: Limit of one such question; a stopped process must not hold up the rest.
         client_id: Identity towards brokers; made from host, process and chance when empty.
     """

@@ -33,8 +33,6 @@ logger = logging.getLogger(__name__)
 
 _REFRESH_EVERY_S = 0.15
 _SEEK_S = 30.0  # a search that nobody waits for ends after this
-_ROUNDS_FAST = 400  # after so many rounds in vain, ask less often
-_SLOWER = 8
 
 
 class LeaderFinder:
@@ -139,7 +137,7 @@ class LeaderFinder:
         try:
             while not found.is_set() and loop.time() < self._until[broker_name]:
                 rounds += 1
-                pause = self._config.leader_poll_s * (1 if rounds < _ROUNDS_FAST else _SLOWER)
+                pause = self._config.leader_poll_s * _poll_factor(rounds)
                 for address in book.addresses:
                     if address not in asking or asking[address].done():
                         asking[address] = start_task(self._ask(broker_name, address, found))
@@ -182,6 +180,13 @@ class LeaderFinder:
             return
         book.succeeded(address)
         found.set()
+
+
+def _poll_factor(rounds: int) -> float:
+    """Return the pause after `rounds` rounds of probes, as a multiple of `leader_poll_s`."""
+    if rounds <= 9:
+        return 1 / 3  # the election after a crash usually ends within this time
+    return 1 if rounds < 400 else 8
 
 
 async def _wait_for(event: asyncio.Event, pause_s: float) -> None:
