@@ -214,6 +214,7 @@ with TransactionProducer(topic, checker=checker, nameserver=nameserver) as produ
         producer.send(Message(topic, b"x"), lambda *_: TransactionState.UNKNOWN)
     with PushConsumer(topic, consume_from="earliest", **everything) as consumer:
         tell([message.body.decode() for _, message in zip(range(3), consumer)])
+        consumer.commit()
 """
     told = run_program(cluster, f"checks-{library}", program, first=PATCHES[library])
     assert told == [[["x"] * 3]]

@@ -172,6 +172,8 @@ def test_break_and_return_are_recognized(leave):
         left_at_the_end_of_a_slice,
         left_by_a_comprehension,
         left_with_an_unseen_item,
+        left_by_a_condition,
+        lambda numbers: [number for _, number in zip(range(3), numbers, strict=False)],
         left_by_a_failing_map,
         lambda numbers: next(iter(numbers)),
         lambda numbers: list(itertools.islice(numbers, 3)),
@@ -184,13 +186,10 @@ def test_a_loop_ended_by_a_wrapper_has_an_unknown_outcome(leave):
     assert numbers.ends == [LoopExit.UNKNOWN] * 50
 
 
-@pytest.mark.parametrize(
-    "leave", [left_by_a_condition, lambda numbers: next(number for number in numbers if number > 2)]
-)
-def test_other_ends_are_not_taken_for_a_break(leave):
+def test_a_generator_that_is_dropped_reports_an_error():
     numbers = Watched()
-    leave(numbers)
-    assert numbers.ends in ([LoopExit.UNKNOWN], [LoopExit.ERROR])
+    next(number for number in numbers if number > 2)
+    assert numbers.ends == [LoopExit.ERROR]
 
 
 def test_an_untested_interpreter_never_reports_a_break(monkeypatch):

@@ -172,12 +172,12 @@ class TaskAcks:
 
     def on_commit(self) -> None:
         """Acknowledge all messages of the running task."""
-        self._of_current_task().on_commit()
+        self._existing().on_commit()
         self._shared.on_next_request()
 
     def on_consumer_exit(self) -> None:
         """Acknowledge the completed messages of the task that leaves `async with`."""
-        self._of_current_task().on_consumer_exit()
+        self._existing().on_consumer_exit()
         self._shared.on_next_request()
 
     def close(self) -> None:
@@ -192,6 +192,11 @@ class TaskAcks:
             return None
         unacked.add_polled(delivery)
         return delivery.message
+
+    def _existing(self) -> Unacked:
+        """Return the running task's messages without registering it; `close` may have run."""
+        task = asyncio.current_task()
+        return self._shared if task is None else self._by_task.get(task, self._shared)
 
     def _of_current_task(self) -> Unacked:
         task = asyncio.current_task()

@@ -265,7 +265,7 @@ class Deliveries:
 
         It comes again here, soon. If that ends in the same way, it has failed as in a handler.
         """
-        self._retry(delivery, "an exception ended the loop that had it")
+        self._retry(delivery, "its loop ended without `break`, probably by an exception")
 
     def abandon(self, delivery: Delivery) -> None:
         """End a delivery without evidence of success or failure; retry as `fail_silently` does."""
