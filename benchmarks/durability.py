@@ -21,7 +21,7 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks import lone
+from benchmarks import single_send_latency
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 
@@ -50,7 +50,7 @@ def send_ms(*flushes: str) -> list[float]:
             spec = ClusterSpec(port_base=free_port_base(10), settings={"store": {"flush": flush}})
             cluster = stack.enter_context(LocalCluster(Path(place) / flush, spec))
             clusters.append((cluster.nameserver, []))
-        found = asyncio.run(lone.measure(clusters, COUNT))
+        found = asyncio.run(single_send_latency.measure(clusters, COUNT))
     return [median(each for turn in turns for each in turn.seconds) * 1000 for turns in found]
 
 

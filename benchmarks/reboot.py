@@ -24,12 +24,12 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.machine import processor_s
+from broker.append.appender import Appender, AppenderConfig
+from broker.replicated.change_events import MessagesApplied
 from broker.replicated.commands import encode_put_topic, encode_raise_level
-from broker.replicated.effects import MessagesApplied
-from broker.replicated.levels import NEWEST
+from broker.replicated.feature_levels import NEWEST
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.state_machine import BrokerStateMachine
-from broker.sending.appender import Appender, AppenderConfig
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger.clock import SystemClock

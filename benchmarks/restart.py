@@ -24,7 +24,7 @@ from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger import AsyncAdmin, AsyncProducer, Message
 from dledger.client.config import ProducerConfig
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.model import MessageQueue
 
 GIB = 1024**3

@@ -38,8 +38,7 @@ from dledger.access.signing import sign, sign_login
 from dledger.codes import RequestCode
 from dledger.config import build_config
 from dledger.model import TopicConfig
-from dledger.remoting.commands import Command, decode_command, encode_request
-from dledger.remoting.frames import decode_frames
+from dledger.remoting.commands import Command, decode_command, decode_frames, encode_request
 from dledger.remoting.server import Connection
 
 READ_BYTES = 256 * 1024  # what one read of the event loop brings

@@ -31,10 +31,10 @@ from typing import Any, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks import failover, limit, machine, single, slow_follower
-from cli.bench import run_cases
+from benchmarks import disk_ceiling, failover, machine, single_send_throughput, slow_follower
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
+from cli.commands.bench import run_cases
 from dledger.bench import Load
 from dledger.client.sync.admin import Admin
 from interop.table import replace_between
@@ -225,9 +225,9 @@ def fill(load: Load) -> None:
 
 def limit_of(load: Load, options: argparse.Namespace) -> dict[str, float]:
     """Returns the limit program's MB/s with the same window, and its latency of a lone group."""
-    window_bytes = max(limit.READ_BYTES, load.window * load.size_bytes)
-    most = limit.measure(options.limit_megabytes, 64 * 1024, window_bytes)
-    lone = limit.measure(1, 1024, 1024)
+    window_bytes = max(disk_ceiling.READ_BYTES, load.window * load.size_bytes)
+    most = disk_ceiling.measure(options.limit_megabytes, 64 * 1024, window_bytes)
+    lone = disk_ceiling.measure(1, 1024, 1024)
     return {
         "megabytes_per_s": most["megabytes_per_s"],
         "p50_ms": lone["group_p50_ms"],
@@ -265,13 +265,15 @@ def one_a_request(
 ) -> Lines:
     """Yields the rate of sends with one message each, as official clients send."""
     topic = f"single-{size}"
-    address = asyncio.run(single.leader_of(cluster.nameserver, topic, 4))
+    address = asyncio.run(single_send_throughput.leader_of(cluster.nameserver, topic, 4))
     shape = argparse.Namespace(queues=4, size=size, messages=options.messages, window=1000)
     load = dataclasses.replace(base_load(cluster, options), size_bytes=size)
     ceilings, rates = [], []
     for _ in range(options.rounds):
         ceilings.append(limit_of(load, options))
-        rates.append(asyncio.run(single.send(address, topic, shape))["messages_per_s"])
+        rates.append(
+            asyncio.run(single_send_throughput.send(address, topic, shape))["messages_per_s"]
+        )
     ceiling, rate = middle(ceilings, "megabytes_per_s"), statistics.median(rates)
     more = {
         "limit_megabytes_per_s": ceiling,

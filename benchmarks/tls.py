@@ -33,13 +33,13 @@ from dledger.access.credentials import make_credentials, write_credentials
 from dledger.bench import Figures, Load, prepare, read_backlog, send, send_in_turn
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.users import UserRule
-from dledger.client.identity import (
+from dledger.client.credentials import (
     ACCESS_KEY_VARIABLE,
     CREDENTIALS_VARIABLE,
     SECRET_KEY_VARIABLE,
 )
+from dledger.tls.certificates import make_authority, make_certificate
 from dledger.tls.config import VARIABLE
-from dledger.tls.making import make_authority, make_certificate
 
 Measure = Callable[[Load], Coroutine[Any, Any, Figures]]
 PLAIN, TLS, USERS = "plain", "TLS", "users"

@@ -19,25 +19,24 @@ from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
-from broker import lean_start  # noqa: F401 - before anything loads pysyncobj
+from broker import import_pysyncobj  # noqa: F401 - before anything loads pysyncobj
+from broker.cluster.environment_checks import watch_surroundings
+from broker.cluster.local_addresses import listen_host, wait_known
+from broker.cluster.plan import load_plan
 from broker.config import BrokerConfig, load_broker_config
-from broker.group.cluster_plan import load_plan
-from broker.group.own_address import listen_host, wait_known
-from broker.group.surroundings import watch_surroundings
-from broker.parts import BrokerNotReadyError
 from broker.server import Broker
+from broker.wiring import BrokerNotReadyError
 from dledger.access.audit import log_audit
-from dledger.descriptors import raise_limit
 from dledger.errors import (
     ConfigError,
     DLedgerError,
     ReplicaRemovedError,
     ReplicaReplacedError,
 )
-from dledger.log_file import log_to_standard_error
-from dledger.log_lines import limit_repeated_lines
-from dledger.service_manager import ServiceManager, log_to_journal
-from store.spare_descriptors import SPARE
+from dledger.net.descriptors import raise_limit
+from dledger.runtime.logs import limit_repeated_lines, log_to_standard_error
+from dledger.runtime.systemd import ServiceManager, log_to_journal
+from store.reserved_descriptors import SPARE
 
 logger = logging.getLogger("broker")
 

@@ -13,21 +13,20 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Literal
 
-from broker.delays.rules import DEFAULT_LEVELS, parse_levels
-from dledger.addresses import (
+from dledger.codes import FRAME_BYTES_MAX, MESSAGE_BODY_BYTES_MAX
+from dledger.config import config_keys, load_config
+from dledger.errors import ConfigError
+from dledger.net.addresses import (
     is_misspelt_ipv4,
     join_address,
     same_address,
     split_address,
     split_list,
 )
-from dledger.codes import FRAME_BYTES_MAX, MESSAGE_BODY_BYTES_MAX
-from dledger.config import config_keys, load_config
-from dledger.errors import ConfigError
 from dledger.raft.config import RaftConfig
 from dledger.tls.config import TlsSection
-from dledger.tls.proxied import Balancers
-from store.state.producer_lanes import LaneLimits
+from dledger.tls.proxy_protocol import Balancers
+from store.state.producer_state import LaneLimits
 
 NAME = re.compile(r"[A-Za-z0-9_-]{1,127}")
 # Identifiers of replicas become file and log names elsewhere: letters, digits, dots, dashes.
@@ -102,6 +101,35 @@ def parse_address(text: str, name: str = "address") -> tuple[str, int]:
         rule = "must be host:port (IPv6: [host]:port) with a port of at most 65535"
         raise ConfigError(name, text, rule)
     return address
+
+
+DEFAULT_LEVELS = "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h"
+LEVEL_MS_MAX = 400 * 86_400_000
+_LEVEL = re.compile(r"([1-9][0-9]{0,8})([smhd])")
+_UNIT_MS = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_LEVELS_MAX = 64
+
+
+def parse_levels(text: str) -> tuple[int, ...]:
+    """Returns the delays of levels 1, 2, … in ms.
+
+    Args:
+        text: As RocketMQ's `messageDelayLevel`: numbers with a unit of s, m, h or d.
+
+    Raises:
+        ConfigError: The text breaks the rules.
+    """
+    levels: list[int] = []
+    for word in text.split():
+        match = _LEVEL.fullmatch(word)
+        delay_ms = int(match[1]) * _UNIT_MS[match[2]] if match else 0
+        if not 0 < delay_ms <= LEVEL_MS_MAX:
+            rule = "must be like '1s 5m 2h 1d', each of at most 400 days"
+            raise ConfigError("delay_levels", text, rule)
+        levels.append(delay_ms)
+    if not 0 < len(levels) <= _LEVELS_MAX:
+        raise ConfigError("delay_levels", text, f"must have 1 to {_LEVELS_MAX} levels")
+    return tuple(levels)
 
 
 @dataclass(frozen=True, kw_only=True)

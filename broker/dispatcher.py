@@ -6,10 +6,10 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from broker.access.guard import Guard
+from broker.access.authorizer import Guard
 from broker.context import FATAL_ERRORS
-from broker.group.forwarding import SENDS, Forwarder
-from broker.routes import Handle, HandleAsync, Place, Route
+from broker.forwarding import SENDS, Forwarder
+from broker.handler_registry import Handle, HandleAsync, Place, Route
 from broker.tasks import Tasks
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, RequestCode, ResponseCode
 from dledger.errors import (

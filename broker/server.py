@@ -10,35 +10,42 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain
 
-from broker.assembly import make_context, make_processors, make_services
+from broker.append.write_gate import leave_full_disk
+from broker.cluster.leadership import hand_over, prefer_leader
+from broker.cluster.peer_status import PeerQuestions
+from broker.cluster.raft_setup import make_raft, raise_level
+from broker.cluster.registration import Registrar
+from broker.cluster.shared_address import SharedAddress
 from broker.config import BrokerConfig
-from broker.disk.installing import Installer
-from broker.disk.maintenance import Maintenance, MaintenanceThread
+from broker.context import Shared
+from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
-from broker.disk.snapshotting import Snapshotter
+from broker.disk.snapshot_install import Installer
+from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores, open_stores
 from broker.dispatcher import Dispatcher
-from broker.full_disk import leave_full_disk
-from broker.group.forwarding import Forwarder, ForwarderLimits
-from broker.group.leadership import hand_over, prefer_leader
-from broker.group.questions import PeerQuestions
-from broker.group.registration import Registrar
-from broker.group.replication import make_raft, raise_level
-from broker.group.shared_address import SharedAddress
+from broker.forwarding import Forwarder, ForwarderLimits
 from broker.grpc.listener import GrpcListener
-from broker.housekeeping import expire_clients, sample_statistics, watch_disk
-from broker.insight.health import Health
-from broker.insight.metrics_server import EVERYBODY, MetricsServer, watchers_of
-from broker.insight.statistics import Counters
-from broker.offsets.commits import OffsetCommits
-from broker.parts import BrokerNotReadyError, Parts
+from broker.handler_registry import routes_of
+from broker.monitoring.health import Health
+from broker.monitoring.metrics_server import EVERYBODY, MetricsServer, watchers_of
+from broker.offsets.commit_batcher import OffsetCommits
+from broker.replicated.change_events import AppliedEffects
 from broker.replicated.commands import encode_digest
-from broker.replicated.effects import AppliedEffects
 from broker.replicated.state_machine import BrokerStateMachine
-from broker.routes import routes_of
-from broker.shared import Shared
+from broker.runtime.statistics import Counters
 from broker.tasks import Tasks
 from broker.topics.catalog import Catalog
+from broker.wiring import (
+    BrokerNotReadyError,
+    Parts,
+    expire_clients,
+    make_context,
+    make_processors,
+    make_services,
+    sample_statistics,
+    watch_disk,
+)
 from dledger.access.credentials import read_credentials
 from dledger.clock import Clock, SystemClock
 from dledger.errors import ConfigError, DiskFailureError, DLedgerError, StoreError
@@ -49,11 +56,11 @@ from dledger.raft.transport import TcpTransport
 from dledger.remoting.client import ClientConnection, RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection, RemotingServer, ServerConfig
-from dledger.tls.entrance import Entrance
-from dledger.tls.exposure import warn_if_open
-from store.files import FileSystem, OsFileSystem
+from dledger.tls.acceptor import Entrance
+from dledger.tls.exposure_warning import warn_if_open
+from store.filesystem import FileSystem, OsFileSystem
 from store.log.commit_log import CommitLog
-from store.log.sync_worker import SyncWorker
+from store.log.group_commit import SyncWorker
 from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
@@ -473,7 +480,7 @@ class Broker:
     def _metrics_server(self, context: Shared, client: RemotingClient) -> MetricsServer:
         if self.config.metrics_port is None:
             return MetricsServer(tuple)  # never started
-        from broker.insight.metrics import BrokerMetrics  # Prometheus' library takes 3 MB
+        from broker.monitoring.metrics import BrokerMetrics  # Prometheus' library takes 3 MB
 
         metrics = BrokerMetrics(context)
         return MetricsServer(

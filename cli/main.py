@@ -12,14 +12,14 @@ from typing import Annotated
 
 import typer
 
-from cli import (
+from cli.commands import (
     acl,
+    broker_group,
     cert,
+    cluster,
     config,
     consumer,
     dlq,
-    group,
-    jepsen,
     message,
     quota,
     replica,
@@ -28,27 +28,25 @@ from cli import (
     up,
     user,
 )
-from cli.asking import finish
-from cli.backup import backup, restore
-from cli.bench import bench
-from cli.cluster import commands as cluster
-from cli.console import note, open_outputs, say
-from cli.consume import consume
-from cli.consumer_why import give_up, retry, skip, why
-from cli.demo import demo
-from cli.doctor import doctor
+from cli.commands.backup import backup, restore
+from cli.commands.bench import bench
+from cli.commands.console import console
+from cli.commands.consume import consume
+from cli.commands.consumer_why import give_up, retry, skip, why
+from cli.commands.demo import demo
+from cli.commands.doctor import doctor
+from cli.commands.message import explain, trace, waiting
+from cli.commands.produce import produce
+from cli.commands.servers import broker_app, nameserver_app
 from cli.errors import CommandError, ExitCode
-from cli.message_explain import explain
-from cli.message_trace import trace
-from cli.message_waiting import waiting
-from cli.produce import produce
-from cli.servers import broker_app, nameserver_app
-from cli.web.command import console
+from cli.output import note, open_outputs, say
+from cli.runner import finish
 from dledger.config import expand_path
 from dledger.errors import ConfigError, DLedgerError, InvariantError, NotPermittedError
-from dledger.log_file import TextFormatter
+from dledger.runtime.logs import TextFormatter
 from dledger.tls.config import VARIABLE
 from dledger.version import VERSION
+from jepsen_tests import commands
 
 # The parser's own errors. typer brings its copy of click, whose module is private: the public
 # BadParameter leads to the root of the family.
@@ -92,7 +90,7 @@ app.add_typer(cluster.app, name="cluster")
 app.add_typer(service.app, name="service")
 app.add_typer(topic.app, name="topic")
 app.add_typer(consumer.app, name="consumer")
-app.add_typer(group.app, name="group")
+app.add_typer(broker_group.app, name="group")
 app.add_typer(replica.app, name="replica")
 app.add_typer(message.app, name="message")
 app.add_typer(config.app, name="config")
@@ -102,7 +100,7 @@ app.add_typer(broker_app, name="broker")
 app.add_typer(cert.app, name="cert")
 app.add_typer(user.app, name="user")
 app.add_typer(acl.app, name="acl")
-app.add_typer(jepsen.app, name="jepsen")
+app.add_typer(commands.app, name="jepsen")
 
 
 def main() -> None:

@@ -16,8 +16,8 @@ from dledger.config import expand_path
 from dledger.errors import ConfigError
 
 if TYPE_CHECKING:
+    from broker.cluster.plan import ClusterPlan
     from broker.config import BrokerConfig
-    from broker.group.cluster_plan import ClusterPlan
 
 DEFAULT_DATA = Path("dledger-data")
 NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
@@ -81,7 +81,7 @@ def hosts_plan(path: Path) -> ClusterPlan:
     Raises:
         ConfigError: It cannot be read, or something in it is wrong; the text names the file.
     """
-    from broker.group.cluster_plan import load_plan
+    from broker.cluster.plan import load_plan
 
     try:
         return load_plan(path)

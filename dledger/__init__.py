@@ -22,11 +22,17 @@ if TYPE_CHECKING:
         SessionConfig,
         SimpleConsumerConfig,
     )
-    from dledger.client.consuming.filters import Sql
-    from dledger.client.consuming.pull_consumer import AsyncPullConsumer
-    from dledger.client.consuming.push_consumer import AsyncPushConsumer
-    from dledger.client.consuming.simple_consumer import AsyncSimpleConsumer
+    from dledger.client.consumer.filters import Sql
+    from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+    from dledger.client.consumer.push_consumer import AsyncPushConsumer
+    from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
     from dledger.client.hooks import Incoming, Outgoing
+    from dledger.client.producer.producer import AsyncProducer
+    from dledger.client.producer.transactions import (
+        AsyncTransactionProducer,
+        TransactionResult,
+        TransactionState,
+    )
     from dledger.client.results import (
         ProducerStatistics,
         QueueBounds,
@@ -34,17 +40,11 @@ if TYPE_CHECKING:
         SendResult,
         TopicDescription,
     )
-    from dledger.client.sending.producer import AsyncProducer
-    from dledger.client.sending.transaction_producer import (
-        AsyncTransactionProducer,
-        TransactionResult,
-        TransactionState,
-    )
     from dledger.client.sync.admin import Admin
     from dledger.client.sync.application import Application
-    from dledger.client.sync.clients import PushConsumer
     from dledger.client.sync.producer import Producer
     from dledger.client.sync.pull_consumer import PullConsumer
+    from dledger.client.sync.push_consumer import PushConsumer
     from dledger.client.sync.simple_consumer import SimpleConsumer
     from dledger.client.sync.transactions import TransactionProducer
     from dledger.errors import DLedgerError
@@ -116,10 +116,10 @@ _HOMES = {
         "SessionConfig",
         "SimpleConsumerConfig",
     ),
-    "dledger.client.consuming.filters": ("Sql",),
-    "dledger.client.sending.producer": ("AsyncProducer",),
-    "dledger.client.consuming.pull_consumer": ("AsyncPullConsumer",),
-    "dledger.client.consuming.push_consumer": ("AsyncPushConsumer",),
+    "dledger.client.consumer.filters": ("Sql",),
+    "dledger.client.producer.producer": ("AsyncProducer",),
+    "dledger.client.consumer.pull_consumer": ("AsyncPullConsumer",),
+    "dledger.client.consumer.push_consumer": ("AsyncPushConsumer",),
     "dledger.client.hooks": ("Incoming", "Outgoing"),
     "dledger.client.results": (
         "ProducerStatistics",
@@ -128,15 +128,15 @@ _HOMES = {
         "SendResult",
         "TopicDescription",
     ),
-    "dledger.client.consuming.simple_consumer": ("AsyncSimpleConsumer",),
+    "dledger.client.consumer.simple_consumer": ("AsyncSimpleConsumer",),
     "dledger.client.sync.application": ("Application",),
-    "dledger.client.sync.clients": ("PushConsumer",),
+    "dledger.client.sync.push_consumer": ("PushConsumer",),
     "dledger.client.sync.pull_consumer": ("PullConsumer",),
     "dledger.client.sync.producer": ("Producer",),
     "dledger.client.sync.admin": ("Admin",),
     "dledger.client.sync.simple_consumer": ("SimpleConsumer",),
     "dledger.client.sync.transactions": ("TransactionProducer",),
-    "dledger.client.sending.transaction_producer": (
+    "dledger.client.producer.transactions": (
         "AsyncTransactionProducer",
         "TransactionResult",
         "TransactionState",

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dledger.errors import ConfigError
-from dledger.quantities import example, parse_quantity
+from dledger.units import example, parse_quantity
 
 T = TypeVar("T")
 

@@ -27,11 +27,11 @@ from opentelemetry.metrics import MeterProvider
 from opentelemetry.trace import Link, Span, SpanKind, TracerProvider
 from opentelemetry.util.types import AttributeValue
 
-from dledger.addresses import split_address
 from dledger.client.hooks import EVERYWHERE, Incoming, Outgoing
 from dledger.codes import PROPERTIES_BYTES_MAX
 from dledger.errors import InvalidParameterError
 from dledger.message import Message, Property, ReceivedMessage, parse_offset_message_id
+from dledger.net.addresses import split_address
 
 _NAME: Final = "dledger"
 _SCHEMA: Final = "https://opentelemetry.io/schemas/1.44.0"

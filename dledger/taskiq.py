@@ -26,14 +26,14 @@ from typing import Any, Final
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
 from dledger.client.config import SessionConfig, SimpleConsumerConfig
-from dledger.client.consuming.holding import Ending, Held, Holds
-from dledger.client.consuming.popper import is_lasting
-from dledger.client.consuming.simple_consumer import COUNT_MAX, AsyncSimpleConsumer
+from dledger.client.consumer.lease_renewal import Ending, Held, Holds
+from dledger.client.consumer.pop_requests import is_lasting
+from dledger.client.consumer.simple_consumer import COUNT_MAX, AsyncSimpleConsumer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.client.retry import backoff_s
-from dledger.client.sending.producer import AsyncProducer
 from dledger.errors import ConfigError, DLedgerError
-from dledger.lifetime import start_task
 from dledger.message import Message, ReceivedMessage
+from dledger.runtime.lifecycle import start_task
 from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)

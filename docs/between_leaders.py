@@ -1,6 +1,7 @@
 """What clients do between two leaders: a table in docs/rocketmq.md, written by `make docs`.
 
-What a replica answers is asked of a real group by tests/integration/test_between_leaders.py, which
+What a replica answers is asked of a real group by tests/integration/broker/test_between_leaders.py,
+which
 holds these rows against it. What clients make of it was read in their sources: rocketmq 5.3,
 rocketmq-client-go 2.1.2, rocketmq-clients as of August 2026.
 """

@@ -15,13 +15,13 @@ from unittest.mock import MagicMock
 import typer.main
 
 from broker.config import SETTLED, BrokerConfig, ReplicaConfig
-from broker.insight.metrics import BrokerMetrics
-from broker.insight.statistics import Times
+from broker.monitoring.metrics import BrokerMetrics
 from broker.replicated.live_settings import CHANGEABLE
+from broker.runtime.statistics import Times
 from cli.main import app
 from dledger.errors import ConfigError
+from dledger.tls.acceptor import Entrance
 from dledger.tls.config import TlsSection
-from dledger.tls.entrance import Entrance
 from interop.table import markdown_row
 
 PAGE = Path(__file__).with_suffix(".md")

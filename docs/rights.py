@@ -12,9 +12,9 @@ from pathlib import Path
 import broker
 from broker.grpc.service import TELEMETRY, Called, called
 from broker.grpc.telemetry import NEEDS
-from broker.routes import Answering, answering
+from broker.handler_registry import Answering, answering
 from dledger.codes import RequestCode
-from nameserver.rights import RIGHTS
+from nameserver.authorizer import RIGHTS
 
 PAGE = Path(__file__).with_name("security.md")
 BEGIN, END = "<!-- rights: begin -->\n", "<!-- rights: end -->\n"

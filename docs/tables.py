@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from cli.doctor_diagnosis import CHECKS
+from cli.diagnosis.checks import CHECKS
 from interop.table import replace_between
 from jepsen_tests.nemeses.registry import NEMESES
 from jepsen_tests.workloads.registry import WORKLOADS

@@ -27,7 +27,7 @@ from dledger import AsyncAdmin, Message, Producer
 from dledger.access.credentials import make_credentials, make_secret, write_credentials
 from dledger.client.admin.users import UserRule
 from dledger.errors import DLedgerError
-from dledger.tls.making import make_authority, make_certificate
+from dledger.tls.certificates import make_authority, make_certificate
 from interop.cases import DOOR_CASES, TOLD, Verdict
 from interop.programs import GUESTS, PORTS, Guest, ProgramError
 from interop.records import record

@@ -25,7 +25,7 @@ from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from cli.cluster.status import ClusterStatus
 from dledger import AsyncAdmin, ConsumeFrom
-from dledger.client.identity import client_credentials
+from dledger.client.credentials import client_credentials
 from dledger.codes import ResponseCode
 from dledger.model import GroupConfig
 from dledger.remoting.client import RemotingClient

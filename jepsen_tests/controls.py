@@ -15,7 +15,7 @@ from typing import Any
 from jepsen_tests.checkers import Outcome
 from jepsen_tests.hosts.capabilities import Capabilities
 from jepsen_tests.options import RunOptions
-from jepsen_tests.planted import stock_library
+from jepsen_tests.planted_faults import stock_library
 from jepsen_tests.run_result import RunResult
 from jepsen_tests.runner import attempt, run
 

@@ -17,7 +17,8 @@ from typing import Any
 
 from dledger.errors import DLedgerError
 from jepsen_tests.checkers import Outcome, judge_file
-from jepsen_tests.foreign import ForeignRun
+from jepsen_tests.client_killer import Mortality
+from jepsen_tests.external_cluster import ForeignRun
 from jepsen_tests.history import Meta
 from jepsen_tests.hosts.addressing import Addressing, HostAddressing, ProxyAddressing
 from jepsen_tests.hosts.capabilities import (
@@ -32,14 +33,13 @@ from jepsen_tests.hosts.network import NamespaceNetwork, Network
 from jepsen_tests.hosts.proxies import ProxyNetwork
 from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.hosts.volumes import FolderVolumes, ImageVolumes, Volumes, remove_tree
-from jepsen_tests.mortality import Mortality
 from jepsen_tests.nemeses.base import Bench, Nemesis
-from jepsen_tests.nemeses.limits import remove_groups
-from jepsen_tests.nemeses.monitor import Monitor
+from jepsen_tests.nemeses.leader_monitor import Monitor
 from jepsen_tests.nemeses.partitions import ToothlessNemesis
 from jepsen_tests.nemeses.registry import make_nemeses
+from jepsen_tests.nemeses.resource_limits import remove_groups
 from jepsen_tests.options import RunOptions
-from jepsen_tests.planted.parts import PLANTS
+from jepsen_tests.planted_faults.brokers import PLANTS
 from jepsen_tests.report.writer import write_report
 from jepsen_tests.run_log import RunLog, merge_histories
 from jepsen_tests.run_result import RunResult

@@ -14,13 +14,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dledger.access.audit import log_audit
-from dledger.addresses import join_address, split_address
 from dledger.config import load_config
-from dledger.descriptors import raise_limit
 from dledger.errors import ConfigError
-from dledger.log_file import log_to_standard_error
-from dledger.log_lines import limit_repeated_lines
-from dledger.service_manager import ServiceManager, log_to_journal
+from dledger.net.addresses import join_address, split_address
+from dledger.net.descriptors import raise_limit
+from dledger.runtime.logs import limit_repeated_lines, log_to_standard_error
+from dledger.runtime.systemd import ServiceManager, log_to_journal
 from nameserver.server import NameserverConfig, NameserverServer
 
 logger = logging.getLogger("nameserver")

@@ -27,9 +27,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from dledger.addresses import split_address
 from dledger.errors import FlowControlError, TopicNotFoundError
 from dledger.model import TopicConfig
+from dledger.net.addresses import split_address
 from nameserver.route_records import (
     LEADER_ID,
     ChangesDoNotFitError,

@@ -11,14 +11,14 @@ from typing import Literal
 from dledger.access.credentials import read_credentials
 from dledger.clock import Clock, SystemClock
 from dledger.errors import ConfigError
-from dledger.private_files import make_folder
 from dledger.remoting.server import Connection, RemotingServer, ServerConfig
+from dledger.runtime.private_files import make_folder
+from dledger.tls.acceptor import Entrance
 from dledger.tls.config import TlsSection
-from dledger.tls.entrance import Entrance
-from dledger.tls.exposure import warn_if_open
-from nameserver.guard import Guard
-from nameserver.key_value_file import KeyValueFile
-from nameserver.processor import NameserverProcessor
+from dledger.tls.exposure_warning import warn_if_open
+from nameserver.authorizer import Guard
+from nameserver.handlers import NameserverProcessor
+from nameserver.kv_store import KeyValueFile
 from nameserver.route_records import RouteLimits
 from nameserver.route_table import RouteTable
 

@@ -40,9 +40,11 @@ def logging_as_before():
 def no_celery_clients_left():
     """Celery's `close` leaves connections open; their clients would dial later tests' ports."""
     yield
-    if "dledger.celery.link" in sys.modules:
+    if "dledger.celery.cluster_client" in sys.modules:
         importlib.import_module("kombu.pools").reset()
-        sys.modules["dledger.celery.link"].LINKS.close()  # such as those that wait for results
+        sys.modules[
+            "dledger.celery.cluster_client"
+        ].LINKS.close()  # such as those that wait for results
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import typer.main
 
-from cli import doctor_diagnosis as diagnosis
+from cli.diagnosis import checks as diagnosis
 from cli.main import app
 from jepsen_tests.controls import chosen
 from jepsen_tests.nemeses.registry import NEMESES, parse_nemeses

@@ -12,12 +12,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks import failover, limit, machine
+from benchmarks import disk_ceiling, failover, machine
 from benchmarks.growing.results import Setup
-from cli.bench import run_cases
 from cli.cluster import LocalCluster, free_port_base, probe
 from cli.cluster.layout import ClusterSpec
 from cli.cluster.supervisor import ProcessPlan
+from cli.commands.bench import run_cases
 from dledger.bench import Load
 
 _POLL_S = 0.005
@@ -71,8 +71,8 @@ def cluster_of(
 
 def limit_rate(setup: Setup, load: Load, replicas: int = 3) -> float:
     """Returns the MB/s of the limit program with the window of a load."""
-    window_bytes = max(limit.READ_BYTES, load.window * load.size_bytes)
-    figures = limit.measure(setup.limit_megabytes, GROUP_BYTES, window_bytes, replicas)
+    window_bytes = max(disk_ceiling.READ_BYTES, load.window * load.size_bytes)
+    figures = disk_ceiling.measure(setup.limit_megabytes, GROUP_BYTES, window_bytes, replicas)
     return figures["megabytes_per_s"]
 
 

@@ -21,8 +21,8 @@ from benchmarks.growing.clusters import (
 )
 from benchmarks.growing.other_reader import OtherReader
 from benchmarks.growing.results import Check, Outcome, Plot, Point, Series, Setup
-from cli.bench import run_cases
 from cli.cluster import LocalCluster
+from cli.commands.bench import run_cases
 from dledger.bench import Load
 
 TOPIC = "growth"

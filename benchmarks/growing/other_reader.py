@@ -9,7 +9,7 @@ from multiprocessing.connection import Connection
 from types import TracebackType
 from typing import Self
 
-from dledger.bench.reading import pull_raw
+from dledger.bench.consume import pull_raw
 from dledger.client.admin.client import AsyncAdmin
 from dledger.model import MessageQueue
 from dledger.remoting.client import RemotingClient

@@ -18,10 +18,10 @@ from benchmarks.growing.clusters import (
 )
 from benchmarks.growing.results import Check, Outcome, Plot, Point, Series, Setup
 from benchmarks.growing.watched_broker import FILE
-from cli.bench import run_cases
 from cli.cluster import LocalCluster
+from cli.commands.bench import run_cases
 from dledger.bench import Load
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.errors import OffsetOutOfRangeError
 
 TOPIC = "growth"

@@ -6,7 +6,7 @@ import argparse
 import asyncio
 import statistics
 
-from benchmarks import single
+from benchmarks import single_send_throughput
 from benchmarks.growing.clusters import (
     STORED_OVERHEAD_BYTES,
     cluster_of,
@@ -51,7 +51,9 @@ def queues(setup: Setup) -> Outcome:
             shape = argparse.Namespace(
                 queues=count, size=load.size_bytes, messages=load.messages, window=load.window
             )
-            address = asyncio.run(single.leader_of(cluster.nameserver, TOPIC, count))
+            address = asyncio.run(
+                single_send_throughput.leader_of(cluster.nameserver, TOPIC, count)
+            )
             rate, limit = in_turns(setup, load, lambda a=address, s=shape: one_a_request(a, s))
             more = {"memory_mb": memory(cluster)}
             limit *= 1e6 / load.size_bytes
@@ -91,7 +93,9 @@ def queues(setup: Setup) -> Outcome:
 
 def one_a_request(address: str, shape: argparse.Namespace, connections: int = 1) -> float:
     """Returns the messages/s of sends with one message each."""
-    return asyncio.run(single.send(address, TOPIC, shape, connections))["messages_per_s"]
+    return asyncio.run(single_send_throughput.send(address, TOPIC, shape, connections))[
+        "messages_per_s"
+    ]
 
 
 # --- connections ------------------------------------------------------------------------------
@@ -103,7 +107,7 @@ def connections(setup: Setup) -> Outcome:
     points = []
     for count in counts:
         with cluster_of(setup, disk_bytes=sent_bytes(setup, 1)) as cluster:
-            address = asyncio.run(single.leader_of(cluster.nameserver, TOPIC, 4))
+            address = asyncio.run(single_send_throughput.leader_of(cluster.nameserver, TOPIC, 4))
             shape = argparse.Namespace(
                 queues=4,
                 size=BODY_BYTES,

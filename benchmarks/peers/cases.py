@@ -21,9 +21,9 @@ from benchmarks.peers.peer import Done, Peer, until_confirmed
 from benchmarks.peers.remoting import JARS, RemotingPeer
 from benchmarks.peers.report import Results, Sample
 from benchmarks.peers.servers import memory_mb
-from dledger.bench.figures import percentile
 from dledger.bench.load import Load
-from dledger.bench.sending import ticks
+from dledger.bench.send import ticks
+from dledger.bench.statistics import percentile
 
 T = TypeVar("T")
 WINDOW = 1000

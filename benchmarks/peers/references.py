@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks import durability, limit, machine
+from benchmarks import disk_ceiling, durability, machine
 from benchmarks.checkouts import Side, unpack
 from benchmarks.peers import goals
 from benchmarks.peers.report import Sample
@@ -31,7 +31,7 @@ def measure(*, is_release_first: bool) -> Iterator[Sample]:
     synced_ms, unsynced_ms, sync_ms = durability.measure()
     yield Sample(goals.US, *goals.DURABILITY, (synced_ms - unsynced_ms) * 1000)
     yield Sample(goals.LIMIT, *goals.DURABILITY, sync_ms * 1000)
-    lone = limit.measure(1, 1024, 1024)
+    lone = disk_ceiling.measure(1, 1024, 1024)
     for figure in ("p50_ms", "p99_ms"):
         yield Sample(goals.LIMIT, goals.END_TO_END, figure, lone[f"group_{figure}"])
 

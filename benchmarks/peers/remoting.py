@@ -11,7 +11,7 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from benchmarks import single
+from benchmarks import single_send_throughput
 from benchmarks.peers import jvm
 from benchmarks.peers.peer import Done, Handle, Peer, Send, Until
 from benchmarks.peers.servers import Servers
@@ -131,9 +131,9 @@ class RemotingPeer(Peer):
 
     async def one_a_request(self, topic: str, size: int, count: int) -> float:
         """Returns messages per second when each travels in a request of its own."""
-        address = await single.leader_of(self.nameserver, topic, QUEUES)
+        address = await single_send_throughput.leader_of(self.nameserver, topic, QUEUES)
         options = argparse.Namespace(queues=QUEUES, size=size, messages=count, window=WINDOW)
-        return (await single.send(address, topic, options))["messages_per_s"]
+        return (await single_send_throughput.send(address, topic, options))["messages_per_s"]
 
     def java_client(self, directory: Path, topic: str, size: int, seconds: float) -> float:
         """Returns what Apache RocketMQ's own benchmark producer says it sends per second."""

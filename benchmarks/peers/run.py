@@ -22,7 +22,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks import limit, machine
+from benchmarks import disk_ceiling, machine
 from benchmarks.peers import goals, references, report
 from benchmarks.peers.cases import QUICK, WINDOW, Round, Sizes, say
 from benchmarks.peers.peer import Peer
@@ -98,7 +98,7 @@ def measure(
         say(f"round {number + 1} of {sizes.rounds}: {', '.join(order)}")
         for name in order:
             Round(name, peers[name], sizes, results).run()
-        ceiling = limit.measure(sizes.limit_megabytes, 64 * 1024, WINDOW * 1024)
+        ceiling = disk_ceiling.measure(sizes.limit_megabytes, 64 * 1024, WINDOW * 1024)
         results.samples.append(Sample(goals.LIMIT, *goals.LARGE, ceiling["messages_1k_per_s"]))
         if sizes.has_references and goals.US in peers:
             _add_references(results, is_release_first=number % 2 == 1)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from dledger.descriptors import raise_limit
+from dledger.net.descriptors import raise_limit
 
 RETRY_S = 1.0
 REPORT_S = 5.0

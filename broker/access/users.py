@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from dledger.access.policies import Rule
-from store.state.rows import ACCESS, RowReader
+from store.state.feature_tables import ACCESS, RowReader
 
 USERS_MAX: Final = 10_000
 USER_PREFIX, RULES_PREFIX = b"u", b"r"

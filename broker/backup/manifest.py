@@ -15,8 +15,8 @@ from typing import Final
 import msgspec
 
 from dledger.errors import StoreError
-from dledger.remoting.members import GroupConfiguration
-from store.durable import replace_file
+from dledger.remoting.bodies.membership import GroupConfiguration
+from store.durable_io import replace_file
 
 NAME: Final = "backup.json"
 VERSION: Final = 1

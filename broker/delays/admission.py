@@ -8,11 +8,11 @@ from struct import Struct
 
 import msgspec
 
-from broker.config import TimersSection
-from broker.delays.rules import DelayRules, Parking, parse_levels
-from broker.replicated.levels import Level
+from broker.append.validation import Intake
+from broker.config import TimersSection, parse_levels
+from broker.messages.delays import DelayRules, Parking
+from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import SendIdentity
-from broker.sending.intake import Intake
 from broker.topics.catalog import NotCreatedYetError
 from dledger.clock import Clock
 from dledger.errors import FlowControlError

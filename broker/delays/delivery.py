@@ -17,18 +17,18 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from broker.delays import rules as delay_rules
-from broker.full_disk import WriteGate
+from broker.append.appender import Appender
+from broker.append.write_gate import WriteGate
+from broker.interfaces import RaftView
+from broker.messages import delays as delay_rules
+from broker.messages.copies import queue_for
 from broker.replicated.messages_command import EncodedMessage
-from broker.replicated.timers_command import (
+from broker.replicated.timer_commands import (
     TimersCancelled,
     TimersDelivered,
     deliver_prefix,
     encode_cancel,
 )
-from broker.sending.appender import Appender
-from broker.sending.copies import queue_for
-from broker.views import RaftView
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, InvariantError, NotFoundError
 from dledger.model import TopicConfig

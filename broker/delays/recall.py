@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from broker.access.needs import PUB, on_topic
+from broker.access.permissions import PUB, on_topic
 from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
-from broker.group.forwarding import language_of
+from broker.forwarding import language_of
+from broker.handler_registry import Place, answers
 from broker.replicated.recalls import was_recalled
-from broker.routes import Place, answers
 from dledger.codes import LANGUAGE
 from dledger.codes import RequestCode as Code
 from dledger.errors import (

@@ -7,16 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from broker.config import BrokerConfig
-from broker.disk.installation import Installation, finish_installation
-from broker.disk.joining import DATA_NAMES
+from broker.disk.install_marker import Installation, finish_installation
+from broker.disk.join_marker import DATA_NAMES
 from dledger.clock import Clock
 from dledger.errors import ConfigError, StoreError
-from dledger.private_files import narrow
-from store.durable import make_directory
-from store.files import FileSystem
+from dledger.runtime.private_files import narrow
+from store.durable_io import make_directory
+from store.filesystem import FileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
 from store.log.config import StoreConfig
-from store.log.sync_worker import SyncWorker
+from store.log.group_commit import SyncWorker
 from store.log.verify import open_error
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore

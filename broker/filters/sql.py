@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.filters.tags import SubscriptionParseError
 from dledger.message import decode_properties
-from store.spare_descriptors import SPARE
+from store.reserved_descriptors import SPARE
 
 if TYPE_CHECKING:
     import lark

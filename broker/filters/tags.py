@@ -1,7 +1,7 @@
 """Tag filters, first of two stages, and which filter languages there are. Pure.
 
 The broker compares the tag hash in each ConsumeQueue unit with the hashes the consumer asked for;
-the consumer compares the tags themselves (`dledger/client/consuming/filters.py`), since hashes
+the consumer compares the tags themselves (`dledger/client/consumer/filters.py`), since hashes
 collide. Filtered messages still move the consumer on.
 """
 

@@ -12,15 +12,15 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
-from broker.grpc.requests import Request
-from dledger.addresses import split_address
+from broker.grpc.remoting_requests import Request
 from dledger.codes import ResponseCode
 from dledger.errors import ConnectFailedError, FlowControlError
 from dledger.grpc.calls import Call
+from dledger.net.addresses import split_address
 from dledger.remoting.bodies import HeartbeatData
 from dledger.remoting.commands import Command, Ext
+from dledger.remoting.connection import Body
 from dledger.remoting.errors import error_answer
-from dledger.remoting.link import Body
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from broker.grpc.descriptions import Method, describe
+from broker.grpc.reflection import Method, describe
 from broker.tasks import Tasks
 from dledger.grpc.calls import Call, GrpcError, GrpcStatus, Stream
 from dledger.grpc.health_pb2 import HealthCheckRequest, HealthCheckResponse

@@ -7,13 +7,13 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from broker.assembly import Services
 from broker.config import BrokerConfig
+from broker.wiring import Services
 from dledger.grpc.calls import Service
 from dledger.grpc.server import GrpcLimits, GrpcServer
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from dledger.tls.entrance import Entrance
+from dledger.tls.acceptor import Entrance
 
 if TYPE_CHECKING:
     from broker.grpc.service import GrpcService
@@ -82,7 +82,7 @@ class GrpcListener:
     async def _load(self) -> Service:
         # Beside the loop: this takes as long as followers wait for a sign of their leader.
         await asyncio.to_thread(_import_service)
-        from broker.grpc.assembly import make_service
+        from broker.grpc.wiring import make_service
 
         self._service = make_service(
             self._services, handle=self._handle, connection_lost=self._connection_lost
@@ -92,7 +92,7 @@ class GrpcListener:
 
 
 def _import_service() -> None:
-    import broker.grpc.assembly  # noqa: F401
+    import broker.grpc.wiring  # noqa: F401
 
 
 def _limits(config: BrokerConfig) -> GrpcLimits:

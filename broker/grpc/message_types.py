@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Final
 
 from broker.grpc.statuses import CallRefusedError
-from broker.topics.priorities import TYPE_ATTRIBUTE, has_priorities
+from broker.messages.priorities import TYPE_ATTRIBUTE, has_priorities
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, MessageType
 from dledger.model import TopicConfig

@@ -6,10 +6,10 @@ import asyncio
 from typing import Final
 
 from broker.context import BrokerContext
-from broker.grpc.access import as_request
-from broker.grpc.messages import encode_message, milliseconds
-from broker.grpc.receiving import filter_language, poll_time_s
-from broker.grpc.requests import Answer
+from broker.grpc.authorization import as_request
+from broker.grpc.encoding import encode_message, milliseconds
+from broker.grpc.receive import filter_language, poll_time_s
+from broker.grpc.remoting_requests import Answer
 from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.statuses import CallRefusedError
 from dledger.codes import PullFlag, RequestCode, ResponseCode

@@ -16,9 +16,9 @@ import msgspec
 from google.protobuf.message import DecodeError, Message
 
 from broker.context import FATAL_ERRORS
-from broker.grpc.access import Access, CallTouch, user_of
+from broker.grpc.authorization import Access, CallTouch, user_of
 from broker.grpc.clients import ClientTable, GrpcClient
-from broker.grpc.requests import Answer, Done, Request, new_request
+from broker.grpc.remoting_requests import Answer, Done, Request, new_request
 from broker.grpc.statuses import CallRefusedError, status_of
 from broker.tasks import Tasks
 from dledger.access.policies import Need

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from broker.access.guard import UnknownUserError
+from broker.access.authorizer import UnknownUserError
 from dledger.codes import ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError, RequestError
 from dledger.grpc.codes import Code

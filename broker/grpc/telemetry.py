@@ -1,37 +1,192 @@
-"""Telemetry: the stream on which a client says what it is, and the broker speaks by itself."""
+"""Telemetry: the stream on which a client says what it is, and the broker speaks by itself.
+
+What the broker wants of clients, as 5.x clients are told it, and what they answer. Pure.
+
+The broker asks as it asks every client: by a request code with a body. For these clients that
+becomes a command on their Telemetry stream; what there is no command for, they need not know.
+
+What a client is told to work by, made of what it says about itself. Pure.
+
+A client that gets an incomplete answer may wait for ever, or cease to listen, so everything is set
+that any of them looks at.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 from google.protobuf.message import DecodeError
 
-from broker.access.needs import needs_to_send
+from broker.access.permissions import needs_to_send
+from broker.config import parse_levels
 from broker.context import BrokerContext
-from broker.delays.rules import parse_levels
-from broker.grpc import questions
-from broker.grpc.access import Access, joins, subscribes
+from broker.grpc.authorization import Access, joins, subscribes
 from broker.grpc.clients import GrpcClient
-from broker.grpc.membership import OK, Membership
+from broker.grpc.encoding import encode_message
+from broker.grpc.heartbeats import OK, Membership
 from broker.grpc.resources import group_name, topic_name
-from broker.grpc.settings import complete_publishing, complete_subscription
 from broker.grpc.statuses import CallRefusedError, status_of
+from broker.grpc.transaction_ids import TransactionId
 from dledger.access.policies import Need
-from dledger.errors import ConnectFailedError, DLedgerError, FlowControlError, RequestTimeoutError
+from dledger.codes import MESSAGE_BODY_BYTES_MAX, RequestCode, ResponseCode
+from dledger.errors import (
+    ConnectFailedError,
+    DLedgerError,
+    FlowControlError,
+    RequestError,
+    RequestTimeoutError,
+)
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.calls import Call, GrpcStatus
 from dledger.grpc.codes import ClientType, Code
+from dledger.message import decode_stored
 from dledger.model import GroupConfig
+from dledger.remoting.bodies.admin import (
+    DirectResult,
+    RunningInfo,
+    encode_direct_result,
+    encode_running_info,
+)
 from dledger.remoting.commands import Command, Ext
+from dledger.remoting.connection import Body
 from dledger.remoting.headers import to_ext
-from dledger.remoting.link import Body
 
 logger = logging.getLogger(__name__)
+
+
+class CannotBeAskedError(RequestError):
+    """There is no such question to 5.x clients."""
+
+
+def notice(code: int, ext: Mapping[str, Any], body: bytes) -> pb.TelemetryCommand | None:
+    """Returns what a one-way request becomes; None if these clients need not know."""
+    if code != RequestCode.CHECK_TRANSACTION_STATE:
+        return None
+    message = decode_stored(body)
+    transaction = TransactionId(int(ext["tranStateTableOffset"]), int(ext["commitLogOffset"]))
+    return pb.TelemetryCommand(
+        recover_orphaned_transaction_command=pb.RecoverOrphanedTransactionCommand(
+            message=encode_message(message, pb.Resource(name=message.topic)),
+            transaction_id=transaction.encode(),
+        )
+    )
+
+
+def question(code: int, body: bytes, nonce: str) -> pb.TelemetryCommand:
+    """Returns what a request becomes.
+
+    Raises:
+        CannotBeAskedError: Nothing.
+    """
+    if code == RequestCode.GET_CONSUMER_RUNNING_INFO:
+        stacks = pb.PrintThreadStackTraceCommand(nonce=nonce)
+        return pb.TelemetryCommand(print_thread_stack_trace_command=stacks)
+    if code == RequestCode.CONSUME_MESSAGE_DIRECTLY:
+        message = decode_stored(body)
+        verify = pb.VerifyMessageCommand(
+            nonce=nonce, message=encode_message(message, pb.Resource(name=message.topic))
+        )
+        return pb.TelemetryCommand(verify_message_command=verify)
+    raise CannotBeAskedError(f"clients that speak gRPC cannot be asked {RequestCode(code).name}")
+
+
+def nonce_of(command: pb.TelemetryCommand) -> str:
+    """Returns to which question a command is the answer; empty if to none."""
+    match command.WhichOneof("command"):
+        case "thread_stack_trace":
+            return command.thread_stack_trace.nonce
+        case "verify_message_result":
+            return command.verify_message_result.nonce
+    return ""
+
+
+def to_remoting_response(command: pb.TelemetryCommand, took_ms: int) -> Command:
+    """Returns the response that an answer stands for.
+
+    Args:
+        command: As the client sent it.
+        took_ms: Since it was asked.
+    """
+    status = command.status
+    is_done = status.code in (Code.OK, 0)
+    if command.WhichOneof("command") == "thread_stack_trace":
+        if not is_done:
+            return Command(ResponseCode.SYSTEM_ERROR, 0, remark=status.message)
+        info = RunningInfo(
+            properties={"PROP_CONSUME_TYPE": "CONSUME_POP"},
+            stacks=command.thread_stack_trace.thread_stack_trace,
+        )
+        return Command(ResponseCode.SUCCESS, 0, body=encode_running_info(info))
+    if not is_done and status.code != Code.FAILED_TO_CONSUME_MESSAGE:
+        return Command(ResponseCode.SYSTEM_ERROR, 0, remark=status.message)
+    result = DirectResult(
+        result="CR_SUCCESS" if is_done else "CR_LATER",
+        remark=status.message or None,
+        took_ms=took_ms,
+    )
+    return Command(ResponseCode.SUCCESS, 0, body=encode_direct_result(result))
+
+
+SEND_ATTEMPTS_MAX: Final = 3
+RECEIVE_BATCH_SIZE: Final = 32
+LONG_POLLING_S: Final = 20
+# What stands for "without end" in a group's settings.
+_ATTEMPTS_ENDLESS: Final = 2**31 - 1
+# Node's client tries again by these alone, and takes the seconds for milliseconds. Either way the
+# last attempt comes late enough to be worth it.
+_NODE: Final = "HTTP"
+_NODE_BACKOFF: Final = pb.ExponentialBackoff(
+    initial=pb.Duration(seconds=10), max=pb.Duration(seconds=7200), multiplier=2
+)
+
+
+def complete_publishing(settings: pb.Settings) -> None:
+    """Completes the settings of a producer."""
+    settings.client_type = ClientType.PRODUCER
+    settings.publishing.max_body_size = MESSAGE_BODY_BYTES_MAX
+    settings.publishing.validate_message_type = True
+    settings.backoff_policy.CopyFrom(
+        pb.RetryPolicy(
+            max_attempts=SEND_ATTEMPTS_MAX,
+            exponential_backoff=pb.ExponentialBackoff(
+                initial=pb.Duration(nanos=10_000_000), max=pb.Duration(seconds=1), multiplier=2
+            ),
+        )
+    )
+    settings.metric.CopyFrom(pb.Metric(on=False))
+
+
+def complete_subscription(
+    settings: pb.Settings, group: GroupConfig, delays_ms: Sequence[int], language: str
+) -> None:
+    """Completes the settings of a consumer.
+
+    Args:
+        settings: As the client sent them.
+        group: Its group, or how a new one would be.
+        delays_ms: Before the second attempt, the third, and so on; then the last one again.
+        language: As the client calls its own.
+    """
+    subscription = settings.subscription
+    subscription.fifo = group.consume_message_orderly
+    subscription.receive_batch_size = RECEIVE_BATCH_SIZE
+    subscription.long_polling_timeout.CopyFrom(pb.Duration(seconds=LONG_POLLING_S))
+    attempts = group.retry_max + 1 if group.retry_max >= 0 else _ATTEMPTS_ENDLESS
+    policy = pb.RetryPolicy(max_attempts=attempts)
+    if language == _NODE:
+        policy.exponential_backoff.CopyFrom(_NODE_BACKOFF)
+    else:
+        # Python's client reads whole seconds.
+        delays = [pb.Duration(seconds=max(1, delay_ms // 1000)) for delay_ms in delays_ms]
+        policy.customized_backoff.next.extend(delays)
+    settings.backoff_policy.CopyFrom(policy)
+    settings.metric.CopyFrom(pb.Metric(on=False))
+
 
 QUESTIONS_MAX: Final = 256
 # What the settings that a client sends over this stream touch.
@@ -130,7 +285,7 @@ class TelemetryStream:
                 return
             self._write(pb.TelemetryCommand(status=OK, settings=settings))
             return
-        waiting = self._asked.get(questions.nonce_of(command))
+        waiting = self._asked.get(nonce_of(command))
         if waiting is not None and not waiting.done():
             waiting.set_result(command)
 
@@ -142,7 +297,7 @@ class TelemetryStream:
 
     def tell(self, code: int, ext: Ext, body: Body) -> None:
         """As `Voice.tell`."""
-        command = questions.notice(code, _fields(ext), _joined(body))
+        command = notice(code, _fields(ext), _joined(body))
         if command is not None:
             self._write(command)
 
@@ -152,7 +307,7 @@ class TelemetryStream:
             raise FlowControlError(f"{self._client.client_id} has {QUESTIONS_MAX} questions open")
         loop = asyncio.get_running_loop()
         nonce = str(next(self._nonces))
-        command = questions.question(code, _joined(body), nonce)
+        command = question(code, _joined(body), nonce)
         waiting: asyncio.Future[pb.TelemetryCommand] = loop.create_future()
         self._asked[nonce] = waiting
         began_s = loop.time()
@@ -165,7 +320,7 @@ class TelemetryStream:
             raise RequestTimeoutError(text) from error
         finally:
             del self._asked[nonce]
-        return questions.answer(answer, int((loop.time() - began_s) * 1000))
+        return to_remoting_response(answer, int((loop.time() - began_s) * 1000))
 
     def leave(self) -> None:
         """Has the client connect elsewhere: this replica is about to stop."""

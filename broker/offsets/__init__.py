@@ -2,5 +2,5 @@
 
 A commit is an entry of the log; what it makes stands on each replica in the table
 `consumer_offsets` of the state (`store/state/keys.py`). Broadcasting consumers keep theirs in a
-file of their own (`dledger/client/consuming/local_offsets.py`).
+file of their own (`dledger/client/consumer/local_offsets.py`).
 """

@@ -5,15 +5,15 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
-from broker.access.needs import MAKE, SEE, USE, on_group, on_topic
+from broker.access.permissions import MAKE, SEE, USE, on_group, on_topic
 from broker.context import BrokerContext
-from broker.in_turn import change_in_turn
-from broker.members.registry import ClientRegistry
-from broker.offsets.commits import OffsetCommits
-from broker.reading.messages import MessageReader
+from broker.handler_registry import Place, answers
+from broker.offsets.commit_batcher import OffsetCommits
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import Key, PendingResets, ResetOffsets, ResetsFollowed
-from broker.routes import Place, answers
+from broker.runtime.bulk_changes import change_in_turn
+from broker.runtime.client_registry import ClientRegistry
+from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -24,9 +24,9 @@ from dledger.errors import (
 )
 from dledger.message import validate_group
 from dledger.model import MessageQueue, TopicConfig
+from dledger.remoting.admin_headers import CloneGroupOffsetHeader, ResetOffsetHeader
 from dledger.remoting.bodies import encode_offset_table
 from dledger.remoting.commands import Command
-from dledger.remoting.reset_headers import CloneGroupOffsetHeader, ResetOffsetHeader
 from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)

@@ -17,52 +17,52 @@ from typing import Any, Final
 import msgspec
 
 from broker.replicated import (
-    access_changes,
-    control,
-    group_time,
+    group_clock,
     live_settings,
+    metadata_commands,
     offset_resets,
-    pop_holds,
-    popped,
+    pop_commands,
+    pop_leases,
     queue_locks,
     request_modes,
-    transaction_rows,
+    transaction_table,
+    users,
 )
 from broker.replicated.command_types import CommandType
-from broker.replicated.control import NAME_BYTES_MAX, QUEUE_ID_MAX, QUEUE_OFFSET_MAX
+from broker.replicated.metadata_commands import NAME_BYTES_MAX, QUEUE_ID_MAX, QUEUE_OFFSET_MAX
 from dledger.errors import InvalidParameterError, InvariantError
 from dledger.model import GroupConfig, TopicConfig
-from store.state.batch import ConsumerOffset
+from store.state.write_batch import ConsumerOffset
 
 VERSION: Final = 1
 OFFSETS_PER_COMMAND_MAX: Final = 10_000
 
 _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
-    control.PutTopic: CommandType.PUT_TOPIC,
-    control.DeleteTopic: CommandType.DELETE_TOPIC,
-    control.PutGroup: CommandType.PUT_GROUP,
-    control.DeleteGroup: CommandType.DELETE_GROUP,
-    control.CommitOffsets: CommandType.COMMIT_OFFSETS,
-    control.TrimQueues: CommandType.TRIM_QUEUES,
-    control.TrimLog: CommandType.TRIM_LOG,
-    control.CheckDigest: CommandType.DIGEST,
-    control.RaiseLevel: CommandType.RAISE_LEVEL,
+    metadata_commands.PutTopic: CommandType.PUT_TOPIC,
+    metadata_commands.DeleteTopic: CommandType.DELETE_TOPIC,
+    metadata_commands.PutGroup: CommandType.PUT_GROUP,
+    metadata_commands.DeleteGroup: CommandType.DELETE_GROUP,
+    metadata_commands.CommitOffsets: CommandType.COMMIT_OFFSETS,
+    metadata_commands.TrimQueues: CommandType.TRIM_QUEUES,
+    metadata_commands.TrimLog: CommandType.TRIM_LOG,
+    metadata_commands.CheckDigest: CommandType.DIGEST,
+    metadata_commands.RaiseLevel: CommandType.RAISE_LEVEL,
     queue_locks.LockQueues: CommandType.LOCK_QUEUES,
     queue_locks.UnlockQueues: CommandType.UNLOCK_QUEUES,
-    transaction_rows.EndHalves: CommandType.END_HALVES,
-    transaction_rows.ChecksSent: CommandType.CHECKS_SENT,
-    transaction_rows.KeepHalves: CommandType.KEEP_HALVES,
-    group_time.TimeSeen: CommandType.TIME_SEEN,
+    transaction_table.EndHalves: CommandType.END_HALVES,
+    transaction_table.ChecksSent: CommandType.CHECKS_SENT,
+    transaction_table.KeepHalves: CommandType.KEEP_HALVES,
+    group_clock.TimeSeen: CommandType.TIME_SEEN,
     offset_resets.ResetOffsets: CommandType.RESET_OFFSETS,
     offset_resets.ResetsFollowed: CommandType.RESETS_FOLLOWED,
     live_settings.PutSettings: CommandType.PUT_SETTINGS,
-    access_changes.ChangeAccess: CommandType.CHANGE_ACCESS,
-    popped.PopMessages: CommandType.POP_MESSAGES,
-    popped.AckMessages: CommandType.ACK_MESSAGES,
-    popped.ChangeVisibility: CommandType.CHANGE_VISIBILITY,
+    users.ChangeAccess: CommandType.CHANGE_ACCESS,
+    pop_commands.PopMessages: CommandType.POP_MESSAGES,
+    pop_commands.AckMessages: CommandType.ACK_MESSAGES,
+    pop_commands.ChangeVisibility: CommandType.CHANGE_VISIBILITY,
     request_modes.SetRequestMode: CommandType.SET_REQUEST_MODE,
-    pop_holds.HoldRuns: CommandType.HOLD_RUNS,
-    pop_holds.EndHolds: CommandType.END_HOLDS,
+    pop_leases.HoldRuns: CommandType.HOLD_RUNS,
+    pop_leases.EndHolds: CommandType.END_HOLDS,
 }
 _DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     type_: msgspec.msgpack.Decoder(record) for record, type_ in _RECORDS.items()
@@ -97,25 +97,25 @@ def encode_put_topic(config: TopicConfig, *, only_create: bool = False) -> bytes
         InvalidParameterError: The name is empty or longer than 255 bytes.
     """
     _check_name("topic", config.name)
-    return encode_entry(control.PutTopic(config, only_create))
+    return encode_entry(metadata_commands.PutTopic(config, only_create))
 
 
 def encode_delete_topic(name: str) -> bytes:
     """Returns a DELETE_TOPIC command."""
     _check_name("topic", name)
-    return encode_entry(control.DeleteTopic(name))
+    return encode_entry(metadata_commands.DeleteTopic(name))
 
 
 def encode_put_group(config: GroupConfig, *, only_create: bool = False) -> bytes:
     """Returns a PUT_GROUP command."""
     _check_name("group", config.name)
-    return encode_entry(control.PutGroup(config, only_create))
+    return encode_entry(metadata_commands.PutGroup(config, only_create))
 
 
 def encode_delete_group(name: str, *, delete_offsets: bool = True) -> bytes:
     """Returns a DELETE_GROUP command."""
     _check_name("group", name)
-    return encode_entry(control.DeleteGroup(name, delete_offsets))
+    return encode_entry(metadata_commands.DeleteGroup(name, delete_offsets))
 
 
 def encode_commit_offsets(
@@ -141,27 +141,27 @@ def encode_commit_offsets(
             raise InvalidParameterError(f"queue id {queue_id} is out of range")
         if not 0 <= queue_offset <= QUEUE_OFFSET_MAX:
             raise InvalidParameterError(f"queue offset {queue_offset} is out of range")
-    return encode_entry(control.CommitOffsets([*items]))
+    return encode_entry(metadata_commands.CommitOffsets([*items]))
 
 
 def encode_trim_queues(minimums: Sequence[tuple[int, int, int]]) -> bytes:
     """Returns a TRIM_QUEUES command of (topic id, queue id, minimum)."""
-    return encode_entry(control.TrimQueues(list(minimums)))
+    return encode_entry(metadata_commands.TrimQueues(list(minimums)))
 
 
 def encode_trim_log(physical_offset: int) -> bytes:
     """Returns a TRIM_LOG command."""
-    return encode_entry(control.TrimLog(physical_offset))
+    return encode_entry(metadata_commands.TrimLog(physical_offset))
 
 
 def encode_digest(index: int, digest: bytes) -> bytes:
     """Returns a DIGEST command."""
-    return encode_entry(control.CheckDigest(index, digest))
+    return encode_entry(metadata_commands.CheckDigest(index, digest))
 
 
 def encode_raise_level(level: int) -> bytes:
     """Returns a RAISE_LEVEL command."""
-    return encode_entry(control.RaiseLevel(level))
+    return encode_entry(metadata_commands.RaiseLevel(level))
 
 
 def _check_name(what: str, name: str) -> None:

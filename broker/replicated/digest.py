@@ -10,8 +10,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 
-from broker.replicated.effects import AppliedEffects, MessagesApplied
-from broker.replicated.popped import Popped
+from broker.replicated.change_events import AppliedEffects, MessagesApplied
+from broker.replicated.pop_commands import Popped
 from dledger.checksum import crc32
 from dledger.model import TopicConfig
 from store.state import keys

@@ -20,7 +20,7 @@ import msgspec
 from broker.config import BrokerConfig
 from dledger.config import change_config
 from dledger.errors import ConfigError, InvalidParameterError
-from store.state.rows import SETTINGS, RowChanges, RowReader
+from store.state.feature_tables import SETTINGS, RowChanges, RowReader
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ without looking at a message. All integers are big-endian.
     ...           key groups: key length u16, record count u32, then the records:
                   index key (see store.state.keys), store timestamp u64
     ...     16    version 2 only: send count u32, the leader's limits of the table of lanes
-                  (see store.state.producer_lanes): lanes u32, idle seconds u32, batches u16; u16 0
+                  (see store.state.producer_state): lanes u32, idle seconds u32, batches u16; u16 0
     ...     44*S  version 2 only: the sends: producer id u64, sequence u64, topic id u32,
                   queue id u32, first queue offset u64, message count u32,
                   physical offset of the first message u64
@@ -37,11 +37,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker.replicated.command_types import CommandType
-from broker.replicated.message_run import MessageRun
+from broker.replicated.uniform_messages import MessageRun
 from dledger.codes import MessageFlag
 from dledger.errors import ConfigError, InvariantError, invariant
 from store.state import keys
-from store.state.producer_lanes import LaneLimits, SendRecord
+from store.state.producer_state import LaneLimits, SendRecord
 
 VERSION: Final = 1
 VERSION_WITH_SENDS: Final = 2

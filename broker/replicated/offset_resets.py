@@ -21,16 +21,16 @@ from typing import Annotated, Final
 
 import msgspec
 
-from broker.replicated.levels import Level
-from broker.replicated.pop_rows import begin_anew, queue_key
-from store.state.batch import ConsumerOffset, WriteBatch
+from broker.replicated.feature_levels import Level
+from broker.replicated.pop_table import begin_anew, queue_key
+from store.state.feature_tables import OFFSET_RESETS, RowChanges, RowReader
 from store.state.keys import (
     CONSUMER_OFFSET,
     consumer_offset_key,
     group_prefix,
     split_consumer_offset_key,
 )
-from store.state.rows import OFFSET_RESETS, RowChanges, RowReader
+from store.state.write_batch import ConsumerOffset, WriteBatch
 
 RESETS_MAX: Final = 1_000_000
 QUEUES_PER_COMMAND_MAX: Final = 10_000

@@ -25,8 +25,8 @@ from typing import Annotated, Final
 import msgspec
 
 from dledger.clock import Clock
+from store.state.feature_tables import LOCKS, RowChanges, RowReader
 from store.state.keys import group_prefix
-from store.state.rows import LOCKS, RowChanges, RowReader
 
 EXPIRY_MS: Final = 60_000
 QUEUES_PER_COMMAND_MAX: Final = 10_000

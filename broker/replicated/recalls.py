@@ -19,8 +19,8 @@ import hashlib
 from struct import Struct
 from typing import Final
 
-from broker.replicated.group_time import clock_ms
-from store.state.rows import RECALLS, RowChanges, RowReader
+from broker.replicated.group_clock import clock_ms
+from store.state.feature_tables import RECALLS, RowChanges, RowReader
 
 KEPT_MS: Final = 600_000
 # More than one for each that is added: what is kept stays bounded by what comes in that time.

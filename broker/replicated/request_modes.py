@@ -12,9 +12,9 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from store.state.batch import WriteBatch
+from store.state.feature_tables import POP, RowChanges, RowReader
 from store.state.keys import TOPIC_ID, group_prefix
-from store.state.rows import POP, RowChanges, RowReader
+from store.state.write_batch import WriteBatch
 
 _MODES_MAX: Final = 1 << 30
 

@@ -4,18 +4,45 @@ Applying is deterministic: it reads the entries and the store, no clock and no r
 replicas come to the same state. It is total: every command that our leader can write has an
 effect or a defined refusal (as its result); anything else is a broken invariant and ends the
 process rather than letting replicas drift apart.
+
+What commands do that belong to features with tables of their own.
+
+Each feature's module holds the records of its commands and what applying them does; here is what
+they have in common.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from struct import Struct
-from typing import Final, Protocol, assert_never
+from typing import Any, Final, Protocol, assert_never
 
-from broker.replicated import timers_command
+import msgspec
+
+from broker.replicated import (
+    group_clock,
+    live_settings,
+    offset_resets,
+    pop_commands,
+    pop_leases,
+    pop_table,
+    queue_locks,
+    request_modes,
+    timer_commands,
+    topic_generations,
+    transaction_table,
+    users,
+)
+from broker.replicated.attached_commands import Boarded, decode_riders
+from broker.replicated.bulk_apply import apply_lone_messages
+from broker.replicated.change_events import AppliedEffects, MessagesApplied
 from broker.replicated.command_types import RAFT_TYPES_END, CommandType
 from broker.replicated.commands import decode_entry
-from broker.replicated.control import (
+from broker.replicated.digest import after_entry, after_messages
+from broker.replicated.feature_levels import Level, check_level
+from broker.replicated.group_clock import clock_ms, move_on
+from broker.replicated.messages_command import KeyGroup, decode_messages
+from broker.replicated.metadata_commands import (
     CheckDigest,
     CommitOffsets,
     Control,
@@ -28,26 +55,99 @@ from broker.replicated.control import (
     TrimQueues,
     offsets_of,
 )
-from broker.replicated.digest import after_entry, after_messages
-from broker.replicated.effects import AppliedEffects, MessagesApplied
-from broker.replicated.features import apply_feature, apply_rider, group_deleted, topic_deleted
-from broker.replicated.group_time import clock_ms, move_on
-from broker.replicated.levels import Level, check_level
-from broker.replicated.lone_messages import apply_lone_messages
-from broker.replicated.messages_command import KeyGroup, decode_messages
 from broker.replicated.offset_resets import without_overtaken
-from broker.replicated.riders import decode_riders
-from broker.replicated.topic_lives import begin_life, end_life
+from broker.replicated.topic_generations import begin_life, end_life
 from dledger.errors import StoreError, invariant
 from store.state import keys
-from store.state.batch import WriteBatch
+from store.state.feature_tables import RowChanges
 from store.state.state_store import StateStore
+from store.state.write_batch import WriteBatch
+
+_Queues = list[tuple[int, int]]
+
+# Where a leader says what the group clock is.
+_GROUP_TIME: Final[dict[type[msgspec.Struct], str]] = {
+    group_clock.TimeSeen: "now_ms",
+    transaction_table.EndHalves: "now_ms",
+    pop_leases.EndHolds: "now_ms",
+    pop_leases.HoldRuns: "group_ms",
+    pop_commands.PopMessages: "group_ms",
+    pop_commands.ChangeVisibility: "group_ms",
+}
+ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] = {
+    queue_locks.LockQueues: queue_locks.apply_lock,
+    queue_locks.UnlockQueues: queue_locks.apply_unlock,
+    transaction_table.EndHalves: transaction_table.apply_end,
+    transaction_table.ChecksSent: transaction_table.apply_checks,
+    transaction_table.KeepHalves: transaction_table.apply_keep,
+    group_clock.TimeSeen: group_clock.apply_time,
+    live_settings.PutSettings: live_settings.apply_settings,
+    users.ChangeAccess: users.apply_access,
+}
+_MOVES: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any, _Queues], object]]] = {
+    offset_resets.ResetOffsets: offset_resets.apply_reset,
+    offset_resets.ResetsFollowed: offset_resets.apply_followed,
+}
+_ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]] = {
+    pop_commands.PopMessages: pop_commands.apply_pop,
+    pop_commands.AckMessages: pop_commands.apply_acks,
+    pop_commands.ChangeVisibility: pop_commands.apply_changes,
+    request_modes.SetRequestMode: request_modes.apply,
+    pop_leases.HoldRuns: pop_leases.apply_hold,
+    pop_leases.EndHolds: pop_leases.apply_end,
+}
+
+
+def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> object:
+    """Applies a feature's command; deterministic and total, as the state machine demands.
+
+    Args:
+        batch: What it changes.
+        command: Its record.
+        effects: Gets every queue in which a group was moved, and the time.
+
+    Returns:
+        The command's result, see its record.
+    """
+    type_ = type(command)
+    group_ms = getattr(command, _GROUP_TIME.get(type_, ""), 0)
+    if group_ms and batch.level >= Level.THIRD_RELEASE:
+        effects.clock_moved(group_clock.move_on(batch.rows, group_ms))
+    if type_ in ON_ROWS:
+        return ON_ROWS[type_](batch.rows, command)
+    if type_ in _MOVES:
+        return _MOVES[type_](batch, command, effects.resets)
+    return _ON_BATCH[type_](batch, command)
+
+
+def apply_rider(batch: WriteBatch, rider: Boarded) -> None:
+    """Applies what rides with messages that were stored."""
+    if rider.kind == pop_commands.ENDED_RIDER:
+        pop_commands.apply_rider(batch, rider)
+    else:
+        transaction_table.apply_rider(batch.rows, rider)
+
+
+def topic_deleted(batch: WriteBatch, topic_id: int) -> None:
+    """Removes what features hold of a topic."""
+    offset_resets.drop_topic(batch.rows, topic_id)
+    pop_table.drop_topic(batch.rows, topic_id)
+    request_modes.drop_topic(batch.rows, topic_id)
+
+
+def group_deleted(batch: WriteBatch, name: str) -> None:
+    """Removes what features hold of a group that is deleted with its offsets."""
+    offset_resets.drop_group(batch.rows, name)
+    pop_table.drop_group(batch.rows, name)
+    request_modes.drop_group(batch.rows, name)
+    topic_generations.drop_group(batch.rows, name)
+
 
 Buffer = bytes | bytearray | memoryview
 
 
 class Entry(Protocol):
-    """What is applied of a log entry; `dledger.raft.protocols.LogEntry` is one."""
+    """What is applied of a log entry; `dledger.raft.interfaces.LogEntry` is one."""
 
     @property
     def index(self) -> int:
@@ -76,7 +176,7 @@ class StateDivergedError(StoreError):
 
 
 class BrokerStateMachine:
-    """Applies entries to a `StateStore`. Satisfies `dledger.raft.protocols.StateMachine`."""
+    """Applies entries to a `StateStore`. Satisfies `dledger.raft.interfaces.StateMachine`."""
 
     def __init__(
         self,
@@ -206,7 +306,7 @@ def messages_of(body: Buffer) -> Buffer | None:
         return body
     if type_ == CommandType.MESSAGES_WITH_RIDERS:
         return decode_riders(body)[1]
-    return timers_command.messages_of(body) if timers_command.is_timer_command(type_) else None
+    return timer_commands.messages_of(body) if timer_commands.is_timer_command(type_) else None
 
 
 def _apply_entry(batch: WriteBatch, entry: Entry, effects: AppliedEffects) -> object:
@@ -229,8 +329,8 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
         return _apply_messages(batch, index, body, effects)
     if type_ < RAFT_TYPES_END:
         return None
-    if timers_command.is_timer_command(type_):
-        return timers_command.apply(batch, index, body, effects, _apply_messages)
+    if timer_commands.is_timer_command(type_):
+        return timer_commands.apply(batch, index, body, effects, _apply_messages)
     if type_ == CommandType.MESSAGES_WITH_RIDERS:
         riders, messages = decode_riders(body)
         applied = _apply_messages(batch, index, messages, effects)
@@ -252,7 +352,7 @@ def _apply_messages(
 ) -> MessagesApplied:
     command = decode_messages(body)
     missing: list[int] = []
-    parking = timers_command.parking_topic_ids(batch)
+    parking = timer_commands.parking_topic_ids(batch)
     append, note, queues = batch.append_units, effects.runs.append, effects.queues
     places, pack = effects.places, keys.QUEUE_KEY.pack
     for run in command.runs:
@@ -266,7 +366,7 @@ def _apply_messages(
             queues[topic_id, queue_id] = offset_max
             places += (pack(topic_id, queue_id), units)
             if topic_id in parking:
-                timers_command.apply_parked(batch, run, command, effects)
+                timer_commands.apply_parked(batch, run, command, effects)
     for group in command.key_groups:
         records = _without_topics(group, set(missing)) if missing else group.records
         batch.put_keys(group.key_bytes, records)

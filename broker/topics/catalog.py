@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping, Set
 from typing import Generic, TypeVar
 
 from broker import names
+from broker.append.write_gate import WriteGate
 from broker.config import BrokerConfig
-from broker.full_disk import WriteGate
-from broker.members.registry import ClientRegistry
-from broker.offsets.beginnings import encode_beginnings, new_queues
+from broker.interfaces import RaftView
 from broker.replicated import commands
-from broker.replicated.topic_lives import lives_of
-from broker.views import RaftView
+from broker.replicated.topic_generations import lives_of
+from broker.runtime.client_registry import ClientRegistry
+from broker.topics.initial_offsets import encode_beginnings, new_queues
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import DLedgerError, FlowControlError, InvariantError, RequestError
 from dledger.message import validate_group

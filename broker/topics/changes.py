@@ -18,12 +18,12 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from broker.context import BrokerContext
-from broker.in_turn import PartlyDoneError
-from broker.members.registry import ClientRegistry
-from broker.offsets.beginnings import encode_beginnings, groups_with_offsets, new_queues
 from broker.replicated import commands
-from broker.replicated.topic_lives import lives_of
-from broker.topics.cluster import consumers_elsewhere
+from broker.replicated.topic_generations import lives_of
+from broker.runtime.bulk_changes import PartlyDoneError
+from broker.runtime.client_registry import ClientRegistry
+from broker.topics.initial_offsets import encode_beginnings, groups_with_offsets, new_queues
+from broker.topics.remote_topics import consumers_elsewhere
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.client import RemotingClient

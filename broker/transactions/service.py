@@ -3,6 +3,8 @@
 What is decided here is decided from applied state plus what this leader has under way, which is
 kept apart: a leader serves only after it has applied everything earlier leaders can have
 committed, so nothing can end a transaction behind its back.
+
+END_TRANSACTION (37). Serving leader only.
 """
 
 from __future__ import annotations
@@ -13,21 +15,26 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+from broker.access.authorizer import asker_of
+from broker.access.permissions import checks, needs_to_end
+from broker.append.appender import Appender
+from broker.append.deduplication import HALF_MARK, AppendCallback, MessageId
+from broker.append.validation import MessageIntake, SendFields
 from broker.context import FATAL_ERRORS, BrokerContext
-from broker.insight.statistics import Statistics
-from broker.replicated import transaction_rows
+from broker.handler_registry import Place, answers
+from broker.messages import half_messages
+from broker.messages.copies import queue_for
+from broker.messages.half_messages import real_place
+from broker.replicated import transaction_table
 from broker.replicated.commands import encode_entry
-from broker.replicated.transaction_rows import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
-from broker.sending.appender import Appender
-from broker.sending.copies import queue_for
-from broker.sending.intake import MessageIntake, SendFields
-from broker.sending.repeats_by_id import HALF_MARK, MessageId
-from broker.sending.send_requests import AppendCallback
+from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
+from broker.runtime.statistics import Statistics
 from broker.topics.catalog import Catalog, definite_failure
-from broker.transactions import half_messages
-from dledger.codes import Permission, RequestCode, ResponseCode
+from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
+from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
+    InvalidParameterError,
     LeadershipLostError,
     OffsetOutOfRangeError,
     RequestError,
@@ -42,6 +49,9 @@ from dledger.message import (
     validate_group,
 )
 from dledger.model import TopicConfig
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import EndTransactionHeader
+from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
 
@@ -168,7 +178,7 @@ class TransactionService:
         # Nobody is to find it by its keys, but its producer when it comes again.
         message = self._intake.hidden(intake.single, HALF_MARK + unique_key if once else "")
         immunity_ms = int((self._config.immunity_s if immunity_s is None else immunity_s) * 1000)
-        rider = transaction_rows.open_rider(group, immunity_ms)
+        rider = transaction_table.open_rider(group, immunity_ms)
 
         def made(half_topic: TopicConfig | None, error: DLedgerError | None) -> None:
             def appended(first: int, offsets: list[int], failure: DLedgerError | None) -> None:
@@ -208,7 +218,7 @@ class TransactionService:
         wanted = Outcome.COMMITTED if end.is_commit else Outcome.ROLLED_BACK
         while True:
             under_way = self._ending.get(end.half_offset)
-            half = transaction_rows.open_half(self._context.store.rows, end.half_offset)
+            half = transaction_table.open_half(self._context.store.rows, end.half_offset)
             if half is None:
                 self._check_ended(end, wanted)
                 return
@@ -236,13 +246,13 @@ class TransactionService:
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
         """Returns the half message of an open transaction; None if there is none at that place."""
-        half = transaction_rows.open_half(self._context.store.rows, half_offset)
+        half = transaction_table.open_half(self._context.store.rows, half_offset)
         if half is None or half.physical_offset != physical_offset:
             return None
         return self._read(half_offset, half)
 
     def _check_ended(self, end: End, wanted: Outcome) -> None:
-        row = transaction_rows.ended_half(self._context.store.rows, end.half_offset)
+        row = transaction_table.ended_half(self._context.store.rows, end.half_offset)
         if row is None or row.physical_offset != end.physical_offset:
             raise TransactionStateError(f"no open transaction of half message {end.half_offset}")
         if row.outcome != wanted:
@@ -269,7 +279,7 @@ class TransactionService:
         queue_id = queue_for(topic, queue_id)
         record, properties = half_messages.committed(half, queue_id, store_host=self._store_host)
         message = self._intake.indexed(record, properties)
-        rider = transaction_rows.end_rider(half_offset, Outcome.COMMITTED)
+        rider = transaction_table.end_rider(half_offset, Outcome.COMMITTED)
         began_s = self._context.clock.monotonic()
         await self._under_way(
             half_offset,
@@ -282,7 +292,7 @@ class TransactionService:
 
     async def _end_without(self, half_offset: int, outcome: Outcome) -> None:
         command = encode_entry(
-            transaction_rows.EndHalves(
+            transaction_table.EndHalves(
                 self._context.group_clock.now_ms(), [(half_offset, int(outcome))]
             )
         )
@@ -324,7 +334,7 @@ class TransactionService:
         try:
             stored = self._context.log.read(half.physical_offset, half.size_bytes)
         except OffsetOutOfRangeError:
-            kept = transaction_rows.kept_message(self._context.store.rows, half_offset)
+            kept = transaction_table.kept_message(self._context.store.rows, half_offset)
             if kept is None:
                 return None  # dropped by an earlier version
             stored = memoryview(kept)
@@ -351,7 +361,7 @@ class TransactionService:
     async def _check_some(self) -> int:
         context, config = self._context, self._config
         now_ms = context.group_clock.now_ms()
-        due = transaction_rows.due_halves(context.store.rows, now_ms, _CHECKED_AT_ONCE)
+        due = transaction_table.due_halves(context.store.rows, now_ms, _CHECKED_AT_ONCE)
         if not due:
             return 0
         context.gate.check()
@@ -360,7 +370,7 @@ class TransactionService:
         later: list[tuple[int, bool]] = []
         over: list[int] = []
         for half_offset, _ in due:
-            half = transaction_rows.open_half(context.store.rows, half_offset)
+            half = transaction_table.open_half(context.store.rows, half_offset)
             if half is None:
                 continue  # it has ended meanwhile
             age_ms = now_ms - half.stored_ms
@@ -373,7 +383,7 @@ class TransactionService:
         later += [(offset, True) for offset in over if not await self._give_up(offset)]
         if later:
             due_ms = now_ms + int(config.check_interval_s * 1000)
-            await context.raft.submit(encode_entry(transaction_rows.ChecksSent(due_ms, later)))
+            await context.raft.submit(encode_entry(transaction_table.ChecksSent(due_ms, later)))
         return len(due)
 
     async def _ask(self, half_offset: int, half: HalfRow) -> bool:
@@ -417,7 +427,7 @@ class TransactionService:
         """
         try:
             topic = await self._given_up_topic()
-            half = transaction_rows.open_half(self._context.store.rows, half_offset)
+            half = transaction_table.open_half(self._context.store.rows, half_offset)
             # Its producer may have ended it since it was looked at, or be about to.
             if half is not None and half_offset not in self._ending:
                 await self._store_given_up(half_offset, half, topic)
@@ -443,7 +453,7 @@ class TransactionService:
         record, properties = half_messages.given_up(
             message, GIVEN_UP_TOPIC, store_host=self._store_host
         )
-        rider = transaction_rows.end_rider(half_offset, Outcome.GIVEN_UP)
+        rider = transaction_table.end_rider(half_offset, Outcome.GIVEN_UP)
         encoded = self._intake.indexed(record, properties)
         await self._under_way(
             half_offset,
@@ -484,3 +494,50 @@ def half_topic_config() -> TopicConfig:
 
 def _topic_config(name: str, permission: int) -> TopicConfig:
     return TopicConfig(name=name, read_queue_count=1, write_queue_count=1, permission=permission)
+
+
+_COMMIT = int(MessageFlag.TRANSACTION_COMMIT)
+_ROLLBACK = int(MessageFlag.TRANSACTION_ROLLBACK)
+
+
+class TransactionProcessor:
+    """Takes what producers say about their transactions."""
+
+    def __init__(self, context: BrokerContext, service: TransactionService) -> None:
+        self._context = context
+        self._service = service
+
+    @answers(
+        Code.END_TRANSACTION,
+        at=Place.LEADER,
+        needs=[checks("Pub on the transaction's own topic; if another user began it, also Sub")],
+    )
+    async def end(self, connection: Connection, command: Command) -> None:
+        """37: commits a transaction or rolls it back; "not known" changes nothing.
+
+        Durability: when answered with success, committed and applied here.
+        """
+        header = command.header(EndTransactionHeader)
+        if header.commit_or_rollback not in (0, _COMMIT, _ROLLBACK):
+            raise InvalidParameterError(f"commitOrRollback {header.commit_or_rollback}")
+        if header.commit_or_rollback:
+            self._context.gate.check()
+            self._check_sender(command, header)
+            await self._service.end(
+                End(
+                    half_offset=header.queue_offset,
+                    physical_offset=header.physical_offset,
+                    group=header.producer_group,
+                    is_commit=header.commit_or_rollback == _COMMIT,
+                    is_answer=header.from_transaction_check,
+                )
+            )
+        connection.reply(command)
+
+    def _check_sender(self, command: Command, header: EndTransactionHeader) -> None:
+        """Returns if whoever ends a transaction may; he does not have to name the topic."""
+        topic, opener = header.topic, ""
+        half = self._service.half_at(header.queue_offset, header.physical_offset)
+        if half is not None:
+            topic, opener = real_place(half)[0], half.properties.get(Property.OPENER, "")
+        self._context.require(command, *needs_to_end(topic, opener, asker_of(command)[0]))

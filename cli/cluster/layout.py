@@ -1,7 +1,7 @@
 """Who lives where in a cluster, on this machine or on several hosts. Pure.
 
 `dledger up` keeps it in its data directory (`local_files`); for several hosts it is part of a plan
-that brokers read, too (`planning`, `broker.group.cluster_plan`).
+that brokers read, too (`planning`, `broker.cluster.plan`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from cli.errors import UsageError
-from dledger.addresses import join_address
+from dledger.net.addresses import join_address
 
 HOST = "127.0.0.1"
 GROUPS_MAX = 26

@@ -5,19 +5,21 @@
 
 The files in the directory are the truth: any other `LocalCluster` on the same directory (another
 terminal's `dledger down`, say) sees and controls the same processes.
+
+Keeps commands from starting or stopping the processes of one data directory at the same time.
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
 import signal
 import time
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Self
 
-from cli.cluster.directory_lock import LOCK_NAME, locked
 from cli.cluster.layout import (
     ClusterSpec,
     LocalLayout,
@@ -31,6 +33,7 @@ from cli.cluster.local_files import (
     add_grpc_ports,
     decided_variables,
     follow_move,
+    layout_path,
     load_layout,
     save_layout,
 )
@@ -55,10 +58,48 @@ from cli.cluster.supervisor import (
 )
 from cli.errors import CommandError, StartError, UsageError
 from dledger.clock import Clock, SystemClock
+from dledger.runtime.private_files import PRIVATE, make_folder, narrow
+
+LOCK_NAME = "lock"
+_POLL_S = 0.03
+
+
+@contextmanager
+def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]:
+    """Holds a data directory against other commands.
+
+    Raises:
+        CommandError: Another holds it for longer than the time, or it cannot be written.
+    """
+    try:
+        make_folder(directory)
+        place = directory / LOCK_NAME
+        handle = os.open(place, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+        narrow([place, layout_path(directory)])
+    except OSError as error:
+        raise CommandError(f"cannot write {directory}: {error.strerror}") from error
+    try:
+        deadline = clock.monotonic() + wait_s
+        while not _lock(handle):
+            if clock.monotonic() >= deadline:
+                text = "another `dledger` command is starting or stopping the cluster in"
+                raise CommandError(f"{text} {directory}")
+            time.sleep(_POLL_S)
+        yield
+    finally:
+        os.close(handle)
+
+
+def _lock(handle: int) -> bool:
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
 
 START_TIMEOUT_S = 30.0
 STOP_GRACE_S = 10.0
-_POLL_S = 0.03
 _PROBE_TIMEOUT_S = 0.5
 
 
@@ -171,7 +212,7 @@ class LocalCluster:
     def plan_replica(self, group: str) -> ReplicaPlace:
         """Adds a replica to the plan, with its configuration; it is not started.
 
-        It belongs to the group only when the group's leader has agreed: see `cli.cluster.members`.
+        It joins the group only when the leader has agreed; see `cli.cluster.membership`.
 
         Raises:
             UsageError: There is no such group, or no port is left.

@@ -29,7 +29,7 @@ from cli.cluster.layout import (
 )
 from cli.errors import CommandError, UsageError
 from dledger.config import render_toml
-from dledger.private_files import make_folder, write_whole
+from dledger.runtime.private_files import make_folder, write_whole
 
 FORMAT_VERSION = 1
 

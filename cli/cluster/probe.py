@@ -15,8 +15,7 @@ from typing import Any
 
 import msgspec
 
-from dledger.addresses import numeric_address, split_address
-from dledger.client.identity import client_credentials
+from dledger.client.credentials import client_credentials
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
     FRAME_BYTES_MAX,
@@ -24,13 +23,19 @@ from dledger.codes import (
     ResponseCode,
 )
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
-from dledger.remoting.commands import Command, decode_command, encode_ext, encode_request
+from dledger.net.addresses import numeric_address, split_address
+from dledger.remoting.authentication import signed
+from dledger.remoting.commands import (
+    Command,
+    FrameDecoder,
+    decode_command,
+    encode_ext,
+    encode_request,
+)
 from dledger.remoting.errors import response_error
-from dledger.remoting.frames import FrameDecoder
-from dledger.remoting.logins import signed
 from dledger.tls.config import client_tls
 from dledger.tls.contexts import client_context
-from dledger.tls.failures import NO_CERTIFICATE_YET, PASSING, explain
+from dledger.tls.diagnostics import NO_CERTIFICATE_YET, PASSING, explain
 
 UNWELCOME = (NotAdmittedError, NotPermittedError)
 _READ_BYTES = 64 * 1024
@@ -107,7 +112,7 @@ def _connect(place: tuple[str, int], timeout_s: float) -> socket.socket:
 def _open(host: str, port: int, timeout_s: float) -> socket.socket:
     if numeric_address(host) is not None:
         return socket.create_connection((host, port), timeout=timeout_s)
-    from dledger.lookup import NAMES  # with asyncio, which takes its time to import
+    from dledger.net.dns import NAMES  # with asyncio, which takes its time to import
 
     *first, last = NAMES.find_blocking(host)
     for address in first:

@@ -20,9 +20,15 @@ from pathlib import Path
 from cli.cluster.processes import ServerProcess, command_line, runs_in
 from cli.errors import CommandError
 from dledger.clock import Clock
-from dledger.log_file import LOG_FILE_VARIABLE, put_aside
-from dledger.private_files import close_to_others, make_folder, narrow, open_private, write_file
 from dledger.programs import HOME
+from dledger.runtime.logs import LOG_FILE_VARIABLE, put_aside
+from dledger.runtime.private_files import (
+    close_to_others,
+    make_folder,
+    narrow,
+    open_private,
+    write_file,
+)
 
 LOG_TAIL_BYTES = 8 * 1024
 _POLL_S = 0.01

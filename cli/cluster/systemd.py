@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from cli.cluster.units import instance
+from cli.cluster.systemd_units import instance
 from cli.errors import CommandError
 
 UNIT_FOLDER: Final = Path("/etc/systemd/system")

@@ -2,6 +2,7 @@
 
 A process of its own. People log in as users of the cluster, and whatever they ask is asked in their
 name, so that the brokers' rights decide. `app` puts the parts together; `viewer` asks the cluster,
-once for all open pages of a user; `overview` and `cli.reasons` judge what comes back; `pages` shows
+once for all open pages of a user; `overview` and `cli.diagnosis.reasons` judge what comes back;
+`pages` shows
 it.
 """

@@ -15,9 +15,9 @@ from starlette.responses import Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from cli.web.console import Console
-from cli.web.guard import Guard
-from cli.web.pages import do, group, login, message, search, start, topic, users, waiting
+from cli.web.context import Console
+from cli.web.middleware import Guard
+from cli.web.pages import action, group, home, login, message, pending, search, topic, users
 
 HERE = Path(__file__).parent
 
@@ -46,16 +46,16 @@ def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starle
 
     page = console.page
     routes = [
-        Route("/", page(start.start)),
-        Route("/groups", page(start.groups)),
+        Route("/", page(home.start)),
+        Route("/groups", page(home.groups)),
         Route("/group", page(group.group)),
         Route("/message", page(message.message)),
         Route("/message/body", page(message.body)),
         Route("/topics", page(topic.topics)),
         Route("/topic", page(topic.topic)),
-        Route("/waiting", page(waiting.waiting)),
+        Route("/waiting", page(pending.waiting)),
         Route("/users", page(users.users)),
-        Route("/do/{name}", page(do.do), methods=["GET", "POST"]),
+        Route("/do/{name}", page(action.do), methods=["GET", "POST"]),
         Route("/search", page(search.search)),
         Route("/login", partial(login.log_in, console), methods=["GET", "POST"]),
         Route("/logout", page(login.log_out), methods=["POST"]),

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from cli.doctor_diagnosis import Finding, Level, Observation
-from cli.reasons import LONG_MS, State
+from cli.diagnosis.checks import Finding, Level, Observation
+from cli.diagnosis.reasons import LONG_MS, State
 
 if TYPE_CHECKING:
-    from cli.doctor_examining import Examination
+    from cli.diagnosis.collection import Examination
     from dledger.remoting.bodies.backlogs import Backlogs, GroupBacklog
 
 PERCENT: Final = 100

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from cli.web.viewer import Viewer
+    from cli.web.cluster_poller import Viewer
 
 IDLE_S: Final = 8 * 3600.0
 SESSIONS_MAX: Final = 1000

@@ -2,6 +2,11 @@
 
 Its lines go to the logger `dledger.audit`; a server writes them to a file of their own. Who keeps
 trying the same in vain gets one line a minute, which says how often.
+
+Names of administrative operations on messages and offsets, for the audit log.
+
+These operations use the same request codes as producers and consumers, so the admin client names
+them in an extension field. The name grants nothing, and brokers that do not know it ignore it.
 """
 
 from __future__ import annotations
@@ -9,15 +14,36 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable, Mapping
+from enum import StrEnum
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Final
 
-from dledger.access.operations import Operation
 from dledger.clock import Clock
-from dledger.private_files import make_folder, open_private
+from dledger.runtime.private_files import make_folder, open_private
 
 logger = logging.getLogger("dledger.audit")
+
+EXT_OPERATION: Final = "dlOperation"
+EXT_OPERATION_MESSAGE: Final = "dlOperationMessage"
+
+
+class Operation(StrEnum):
+    """An operation, as the audit log names it."""
+
+    RETRY = "retry"
+    SKIP = "skip"
+    GIVE_UP = "give-up"
+    REPLAY = "replay"
+    SEND = "send"
+    RESEND = "resend"
+    RESET = "reset"
+
+    def fields(self, message_id: str = "") -> dict[str, str]:
+        """Returns the extension fields that name this operation and the message it concerns."""
+        fields = {EXT_OPERATION: self.value}
+        return {**fields, EXT_OPERATION_MESSAGE: message_id} if message_id else fields
+
 
 FILE_NAME: Final = "audit.log"
 FILES_KEPT: Final = 4

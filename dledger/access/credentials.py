@@ -19,7 +19,7 @@ from pathlib import Path
 
 from dledger.config import expand_path, read_toml, render_toml
 from dledger.errors import ConfigError
-from dledger.private_files import is_secret, write_whole
+from dledger.runtime.private_files import is_secret, write_whole
 
 SEAL_KEY_BYTES = 32
 NAME = re.compile(r"[A-Za-z0-9_.@-]{1,64}")

@@ -3,10 +3,10 @@
 `figures` turns times into numbers (pure), `sending` and `reading` make the loads.
 """
 
-from dledger.bench.figures import Figures
+from dledger.bench.consume import end_to_end, fan_out, read_backlog, read_raw
 from dledger.bench.load import Load
-from dledger.bench.reading import end_to_end, fan_out, read_backlog, read_raw
-from dledger.bench.sending import prepare, send, send_batches, send_in_turn, send_paced
+from dledger.bench.send import prepare, send, send_batches, send_in_turn, send_paced
+from dledger.bench.statistics import Figures
 
 __all__ = [
     "Figures",

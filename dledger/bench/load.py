@@ -1,8 +1,14 @@
-"""What is to be measured."""
+"""What is to be measured.
+
+Tasks of a load that run at a time.
+"""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
+from typing import Any
 
 from dledger.errors import ConfigError
 
@@ -37,3 +43,13 @@ class Load:
         for name in ("queues", "messages", "size_bytes", "window", "rate_per_s", "batch", "groups"):
             if getattr(self, name) <= 0:
                 raise ConfigError(f"bench.{name}", getattr(self, name), "must be greater than 0")
+
+
+async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Awaits all of them; the first failure ends the others and is raised itself, not a group."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for work in works:
+                group.create_task(work)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from errors.exceptions[0].__cause__

@@ -7,7 +7,8 @@ Who imports kombu knows that URL already (`alias`, an entry point); nothing else
 
 from __future__ import annotations
 
-from dledger.celery import alias as alias  # who uses bare kombu.Connection imports dledger.celery
+# Applications that use kombu without Celery import this package to register the URL scheme.
+from dledger.celery import registration as registration
 
 __all__ = ["Transport"]
 

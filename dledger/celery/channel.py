@@ -1,7 +1,11 @@
-"""What kombu calls a channel: publishes, consumes, and settles what it has got."""
+"""What kombu calls a channel: publishes, consumes, and settles what it has got.
+
+`with producer.batch():` sends many messages in the time of one.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine
@@ -14,14 +18,13 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
-from dledger.celery import inspection
-from dledger.celery.batches import PublishBatch
-from dledger.celery.names import Binding, Place
+from dledger.celery import shared_queues
+from dledger.celery.delayed_tasks import revoke
+from dledger.celery.naming import Binding, Place
 from dledger.celery.payload import PRIORITY_MAX, to_message
-from dledger.celery.queues import CLOSE_S, SharedQueue
-from dledger.celery.supply import RETURNS_MAX, Supply
-from dledger.celery.waiting import revoke
-from dledger.client.consuming.holding import Ending, Held
+from dledger.celery.prefetch import RETURNS_MAX, Supply
+from dledger.celery.shared_queues import CLOSE_S, SharedQueue
+from dledger.client.consumer.lease_renewal import Ending, Held
 from dledger.errors import ClientClosedError, DLedgerError
 
 if TYPE_CHECKING:
@@ -29,6 +32,56 @@ if TYPE_CHECKING:
     from dledger.celery.transport import Transport
 
 logger = logging.getLogger(__name__)
+
+
+class PublishBatch:
+    """Messages of one such block, as kombu asks for them."""
+
+    def __init__(self, channel: Channel, max_size: int) -> None:
+        """Sends when the block ends, and whenever it has so many messages."""
+        self.channel = channel
+        self._max_size = max_size
+        self._waiting: list[tuple[dict[str, Any], Place]] = []
+
+    def publish(self, message: dict[str, Any], **kwargs: Any) -> None:
+        """Takes a message; it is sent later."""
+        self._waiting.append((message, self.channel.route(message, **kwargs)))
+        if len(self._waiting) >= self._max_size:
+            self.flush()
+
+    def flush(self) -> None:
+        """Sends what was taken; on return it is committed.
+
+        Raises:
+            BatchPublishError: Some messages are not, or not certainly, stored; others are.
+        """
+        waiting, self._waiting = self._waiting, []
+        if waiting:
+            try:
+                self.channel.link.run(self._send(waiting))
+            except DLedgerError as error:
+                from kombu.exceptions import BatchPublishError  # as new as batches
+
+                text = f"some of {len(waiting)} messages may not have been sent: {error}"
+                raise BatchPublishError(text) from error
+
+    async def _send(self, waiting: list[tuple[dict[str, Any], Place]]) -> None:
+        async def send(message: dict[str, Any], place: Place) -> None:
+            await self.channel.sending(message, place)  # an invalid message fails only this task
+
+        sending = [send(message, place) for message, place in waiting]
+        results = await asyncio.gather(*sending, return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+
+    def discard(self) -> None:
+        """Forgets what was not sent."""
+        self._waiting.clear()
+
+    def close(self) -> None:
+        """Does nothing more."""
+
 
 _TRANSIENT: Final = 1
 PutBack = Callable[[], None]  # for what the broker does not hold
@@ -164,7 +217,7 @@ class Channel(virtual.Channel):
         if mailbox is not None:
             mailbox.bind(binding)
             return
-        self.link.run(inspection.begin(self.link, self._names.queue(queue), binding.place.topic))
+        self.link.run(shared_queues.begin(self.link, self._names.queue(queue), binding.place.topic))
         self.connection.bindings.setdefault(queue, []).append(binding)
 
     def _topics(self, queue: str) -> dict[str, list[Binding]]:
@@ -180,14 +233,14 @@ class Channel(virtual.Channel):
         if mailbox is not None:
             return len(mailbox)
         group = self._names.queue(queue)
-        return self.link.run(inspection.size(self.link, group, list(self._topics(queue))))
+        return self.link.run(shared_queues.size(self.link, group, list(self._topics(queue))))
 
     def _purge(self, queue: str) -> int:
         mailbox = self.connection.mailbox(queue)
         if mailbox is not None:
             return mailbox.purge()
         group = self._names.queue(queue)
-        return self.link.run(inspection.purge(self.link, group, list(self._topics(queue))))
+        return self.link.run(shared_queues.purge(self.link, group, list(self._topics(queue))))
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
@@ -202,7 +255,7 @@ class Channel(virtual.Channel):
         if mailbox is not None:
             mailbox.cancel()
         else:
-            self.link.run(inspection.delete(self.link, name))
+            self.link.run(shared_queues.delete(self.link, name))
 
     # --- consuming ------------------------------------------------------------------------------
 

@@ -8,8 +8,8 @@ from typing import Any
 import click
 from celery.bin.base import CeleryCommand, CeleryOption, handle_preload_options
 
+from dledger.celery.delayed_tasks import COUNT_MAX, waiting_tasks
 from dledger.celery.transport import Transport
-from dledger.celery.waiting import COUNT_MAX, waiting_tasks
 
 
 @click.command(cls=CeleryCommand)

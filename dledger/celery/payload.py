@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kombu.utils.json import JSONEncoder, loads
 
-from dledger.celery.names import Place, encode
+from dledger.celery.naming import Place, encode
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 

@@ -10,11 +10,11 @@ from typing import Any, Final
 from kombu.transport import virtual
 from kombu.utils.url import parse_url
 
-from dledger.celery.arrivals import Arrivals
 from dledger.celery.channel import Channel
-from dledger.celery.link import LINKS, Link
+from dledger.celery.cluster_client import LINKS, Link
+from dledger.celery.inbox import Arrivals
 from dledger.celery.mailboxes import Mailbox, open_mailbox
-from dledger.celery.names import Binding, Names, is_for_replies, is_lonely
+from dledger.celery.naming import Binding, Names, is_for_replies, is_lonely
 from dledger.celery.options import PORT, Cluster, Options, nameservers, read_options, read_tls
 from dledger.errors import ClientError, ConfigError, DLedgerError, ReplicationError, RequestError
 from dledger.version import VERSION

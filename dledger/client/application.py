@@ -18,10 +18,9 @@ import signal
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Final, TypeVar
 
-from dledger.client.consuming.handler_calls import AsyncBatchHandler, AsyncHandler
-from dledger.client.consuming.push_consumer import AsyncPushConsumer
-from dledger.client.handlers import check_handler
-from dledger.lifetime import AsyncLifetime
+from dledger.client.consumer.push_consumer import AsyncBatchHandler, AsyncHandler, AsyncPushConsumer
+from dledger.client.handler_validation import check_handler
+from dledger.runtime.lifecycle import AsyncLifetime
 
 logger = logging.getLogger(__name__)
 

@@ -1,17 +1,21 @@
-"""Settings of the clients: one frozen record per kind, checked when made."""
+"""Settings of the clients: one frozen record per kind, checked when made.
+
+Arguments as people give them.
+"""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from enum import Enum
+from typing import Literal, TypeVar
 
-from dledger.addresses import split_address, split_list
 from dledger.allocation import STRATEGIES, VIRTUAL_NODES
 from dledger.codes import FRAME_BYTES_MAX, MESSAGE_BODY_BYTES_MAX
 from dledger.errors import ConfigError
 from dledger.model import MessageQueue
+from dledger.net.addresses import split_address, split_list
 
 NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
 
@@ -325,3 +329,23 @@ def _check_pull(count_max: int, bytes_max: int) -> None:
 def _require(name: str, value: object, holds: bool, rule: str) -> None:
     if not holds:
         raise ConfigError(name, value, rule)
+
+
+E = TypeVar("E", bound=Enum)
+
+
+def one_of(kind: type[E], given: E | str, name: str) -> E:
+    """Returns the member of an enumeration that an argument means: itself, or its name in any case.
+
+    Raises:
+        ConfigError: (definite) It is none; the text names them all.
+    """
+    if isinstance(given, kind):
+        return given
+    if isinstance(given, str):
+        wanted = given.strip().upper()
+        for member in kind:
+            if wanted in (member.name, str(member.value).upper()):
+                return member
+    names = ", ".join(repr(member.name.lower()) for member in kind)
+    raise ConfigError(name, given, f"must be one of {names}")

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final, TypeVar
 
 from dledger.errors import DLedgerError
-from dledger.lifetime import start_task
+from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 

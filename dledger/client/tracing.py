@@ -20,9 +20,8 @@ from dledger.client.cluster.session import ClientSession
 from dledger.client.results import SendResult
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, InvalidParameterError, RouteNotFoundError
-from dledger.lifetime import start_task
 from dledger.message import Message, Property, ReceivedMessage, encode_properties
-from dledger.message.identity import parse_offset_message_id
+from dledger.message.ids import parse_offset_message_id
 from dledger.message.trace import (
     CONSUMED,
     FAILED,
@@ -34,6 +33,7 @@ from dledger.message.trace import (
     encode_trace,
 )
 from dledger.remoting.headers import SendMessageHeaderV2
+from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 

@@ -12,9 +12,8 @@ import struct
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from dledger.addresses import join_address
-from dledger.closing import half_close
-from dledger.grpc.frames import (
+from dledger.grpc.hpack import NO_TABLE, TABLE_BYTES, Field, HeaderDecoder
+from dledger.grpc.http2_frames import (
     ACK,
     END_HEADERS,
     END_STREAM,
@@ -36,10 +35,11 @@ from dledger.grpc.frames import (
     encode_window_update,
     without_padding,
 )
-from dledger.grpc.hpack import NO_TABLE, TABLE_BYTES, Field, HeaderDecoder
+from dledger.net.addresses import join_address
+from dledger.net.sockets import half_close
 
 if TYPE_CHECKING:
-    from dledger.grpc.framing import MessageDecoder
+    from dledger.grpc.message_framing import MessageDecoder
 
 logger = logging.getLogger(__name__)
 

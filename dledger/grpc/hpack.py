@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dledger.grpc.frames import ErrorCode, Http2Error
+from dledger.grpc.http2_frames import ErrorCode, Http2Error
 from dledger.grpc.huffman import decode_huffman
 
 Field = tuple[str, str]

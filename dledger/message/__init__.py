@@ -14,8 +14,9 @@ from dledger.message.batch import (
     encode_batch_element,
     iter_batch,
 )
+from dledger.message.batch_decoder import decode_run
 from dledger.message.compression import compress_body, decompress_body
-from dledger.message.identity import (
+from dledger.message.ids import (
     UniqueKeyGenerator,
     crc31,
     format_host,
@@ -37,8 +38,8 @@ from dledger.message.properties import (
     get_property,
     split_keys,
 )
-from dledger.message.recall import RecallHandle, decode_handle
-from dledger.message.receipt import (
+from dledger.message.recall_handle import RecallHandle, decode_handle
+from dledger.message.receipt_handle import (
     NORMAL_MARK,
     ORDER_REVIVE_QUEUE,
     ReceiptHandle,
@@ -74,8 +75,7 @@ from dledger.message.records import (
     with_reconsume_times,
     with_store_host,
 )
-from dledger.message.runs import decode_run
-from dledger.message.similar import SimilarBatch, StoredRun, similar_batch
+from dledger.message.uniform_batch import SimilarBatch, StoredRun, similar_batch
 
 __all__ = [
     "NORMAL_MARK",

@@ -29,7 +29,7 @@ from dledger.checksum import crc32
 from dledger.codes import PROPERTIES_BYTES_MAX, MessageFlag
 from dledger.errors import InvalidParameterError, MessageRejectedError, RemoteProtocolError
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX, decompress_body
-from dledger.message.identity import format_host, offset_message_id, pack_host
+from dledger.message.ids import format_host, offset_message_id, pack_host
 from dledger.message.properties import Property, decode_properties
 
 STORED_SIZE_AT = 0

@@ -3,7 +3,7 @@
 A checkout has `broker`, `cli`, `jepsen_tests`, `nameserver` and `store` at its top. Applications
 have packages of such names, too, so the wheel has ours in this folder, where no import of theirs
 looks. Processes of our own have the folder first on their import path; in an application's process
-`dledger.testing.servers` loads what the embedded cluster needs under other names.
+`dledger.testing.server_loader` loads what the embedded cluster needs under other names.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """pysyncobj's `SyncObj` with its defects mended, and nothing of it unpickled.
 
 What stays the library's: roles and terms, granting and counting votes. What is replaced here, each
-by one method, and why (`tests/unit/test_raft_defects.py` shows each defect on the stock library):
+by one method, and why (`tests/unit/raft/test_defects.py` shows each defect on the stock library):
 
 (a) A success reply only ever raises `matchIndex` and `nextIndex` (`_on_success`). The library moves
     `nextIndex` back and resends what is in flight.
@@ -25,29 +25,82 @@ exactly; `check_upstream` fails loudly if a private member that we rely on is go
 
 Every call from outside sees one time, that of its beginning: however long it is held up in the
 middle, it does not decide one half by one time and the other half by another.
+
+Who counts: the engine's view of the group's configuration.
+
+The library knows `otherNodes`, which count, and `readonlyNodes`, which do not. Voters are made the
+one and learners the other whenever the configuration changes.
+
+A leader is always a voter of its own configuration: it hands the leadership over before it is
+removed. A replica that is being removed gets no entries any more from the moment the change is in
+the leader's log, so it never holds the configuration that excludes it, and remains able to be
+elected should the change not be committed.
+
+What a leader may conclude from its followers' answers: commits, read barriers, its own office.
+
+Only voters count, and the leader counts itself.
+
+How a replica comes to lead: pre-vote, election, and leadership handed over on request.
+
+A replica answers whoever asks for its vote: that it is asked means that somebody counts it, and a
+learner may not have heard yet that it was promoted. Who counts an answer looks at its own
+configuration. A learner never asks.
+
+Granting votes and counting them stays the library's. Added here: a pre-vote before the term may
+rise, whose answers count only while the leader stays silent; and a `timeout_now` that is obeyed
+only if it comes from the leader of this very term.
+
+Followers that need entries which the leader no longer holds: a snapshot, then ordinary appends.
+
+The leader sends a snapshot of its state in pieces, a few at a time, and at the end the first entry
+of its log. The follower installs both at once: its log begins with that entry, at the same
+physical offset, and its state is that of the snapshot's applied index. It then gets the rest of the
+log as ordinary appends and applies what lies behind the snapshot.
+
+Rule (f): nothing of this moves the follower's commit index but the installation itself, and that
+only to an entry that is committed: the first of the leader's log always is.
+
+Dropping the follower's log is safe because it happens only when the leader's first entry, which is
+committed, is not in it (`_on_snapshot_end`): whatever the follower holds from that index on was
+never committed, and what it holds before is part of the snapshot. Before a leader sends a snapshot
+it therefore asks whether its first entry is there (`_ask_floor`).
+
+Applying committed entries, in turns that leave the loop its time for everything else.
+
+After a reboot there may be millions of them, and nobody is served before the leader has applied
+its own. Replicas that share its machine (`dledger up`, a test) would take the processors from it,
+so they let it go ahead.
+
+Some proposals are answered as soon as they are committed (`RaftNode.propose`). If nobody waits for
+their effects, the leader applies several of them together, as its followers do: a transaction of
+the state costs far more than a small entry in it.
 """
 
 from __future__ import annotations
 
 import logging
 import random as random_module
+import zlib
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
+from pysyncobj import SyncObj
 from pysyncobj.node import Node
 
 from dledger.clock import Clock
-from dledger.errors import DiskFullError, invariant
-from dledger.raft.applying import UNAPPLIED_MANY, Applying, Stride
-from dledger.raft.catch_up import IncomingSnapshot, OutgoingSnapshot
+from dledger.errors import ChangeRefusedError, DiskFullError, DLedgerError, invariant
 from dledger.raft.config import RaftConfig
-from dledger.raft.matching import check_sequence, entries_not_held, first_doubtful
-from dledger.raft.membership import Membership
-from dledger.raft.progress import ROUNDS_PER_TERM, Progress
-from dledger.raft.protocols import EngineHost, LogStorage
-from dledger.raft.refusal import Refusal
-from dledger.raft.spares import Spares
-from dledger.raft.upstream import (
+from dledger.raft.group_configuration import (
+    Configuration,
+    Member,
+    decode_configuration,
+    encode_configuration,
+    encode_entry,
+)
+from dledger.raft.interfaces import EngineHost, LogStorage, SnapshotReader, SnapshotWriter
+from dledger.raft.membership import Membership, configurations_in
+from dledger.raft.pysyncobj_adapter import (
+    CANDIDATE,
     FOLLOWER,
     LEADER,
     LinkTransport,
@@ -55,10 +108,971 @@ from dledger.raft.upstream import (
     Peer,
     check_fields,
     check_upstream,
+    engine_clock,
     library_settings,
+)
+from dledger.raft.replication import (
+    ROUNDS_PER_TERM,
+    Progress,
+    Refusal,
+    Spares,
+    check_sequence,
+    entries_not_held,
+    first_doubtful,
 )
 
 logger = logging.getLogger(__name__)
+
+
+class Roster(SyncObj):  # type: ignore[misc]
+    """The part of the engine that knows the members."""
+
+    _clock: Clock
+    _time: Moment
+    _host: EngineHost
+    _log: LogStorage
+    _membership: Membership
+    _peers: dict[str, Peer]  # of all configurations that may yet count
+    _targets: dict[str, Peer]  # the other members of the current one: who is sent entries
+    _lives: dict[str, int]  # incarnation of each peer
+    _progress: dict[str, Progress]
+
+    def _begin(self) -> None:
+        """Begins a call from outside: all of it sees this time."""
+        self._time.now = self._clock.monotonic()
+        if engine_clock.get() is not self._time:  # which is cheaper than setting it
+            engine_clock.set(self._time)
+
+    def configuration(self) -> Configuration:
+        """Returns the configuration that counts."""
+        return self._membership.current
+
+    def propose_configuration(self, configuration: Configuration) -> int:
+        """Appends a configuration as leader and returns its index. It counts at once.
+
+        Raises:
+            ChangeRefusedError: The disk is full. Nothing has changed.
+        """
+        self._begin()
+        index, term = self._log.last_index + 1, int(self._SyncObj__raftCurrentTerm)
+        try:
+            self._membership.append(configuration.placed(index, term))
+        except DiskFullError as error:
+            raise ChangeRefusedError(f"the group was not changed: {error}") from error
+        # Before it is sent: who is removed by it must not get it.
+        self._members_changed()
+        placed = self.propose(encode_entry(configuration))
+        invariant(placed == index, "a configuration got another place", index=index)
+        return index
+
+    def propose(self, command: Any) -> int:
+        """Appends a command as leader and returns its index."""
+        raise NotImplementedError
+
+    def voter_ids(self) -> list[str]:
+        """Returns the other voters."""
+        return [peer_id for peer_id, peer in self._targets.items() if self._counts(peer)]
+
+    def peers_changed(self) -> None:
+        """Takes note of a peer that the configurations known here do not name yet."""
+        self._begin()
+        self._members_changed()
+
+    def is_settled(self) -> bool:
+        """Whether no change of the configuration is under way."""
+        return self._membership.is_settled
+
+    def moved_member(self) -> Member | None:
+        """Returns a member that was reached elsewhere than the configuration says; see `places`."""
+        return self._membership.moved()
+
+    def connected_voters(self, configuration: Configuration) -> int:
+        """Returns how many voters of a configuration can be reached, this one included."""
+        return len(configuration.voters) - len(self.unreached_voters(configuration))
+
+    def unreached_voters(self, configuration: Configuration) -> list[str]:
+        """Returns the voters of a configuration that cannot be reached."""
+        reached = {self._own_id(), *(peer.id for peer in self._SyncObj__connectedNodes)}
+        return [voter for voter in configuration.voters if voter not in reached]
+
+    def peer_progress(self) -> dict[str, dict[str, int]]:
+        """Returns, on a leader, how far each follower is."""
+        return {
+            peer_id: {
+                "match_index": int(self._SyncObj__raftMatchIndex.get(peer, 0)),
+                "next_index": int(self._SyncObj__raftNextIndex.get(peer, 0)),
+                "in_flight_bytes": self._progress[peer_id].in_flight_bytes,
+                **self._snapshot_progress(peer_id),
+                "connected": int(peer in self._SyncObj__connectedNodes),
+            }
+            for peer_id, peer in self._targets.items()
+        }
+
+    def confirmed_index(self, peer_id: str) -> int:
+        """Returns, on a leader, up to where a peer has confirmed the log."""
+        progress = self._progress.get(peer_id)
+        return 0 if progress is None else progress.acked
+
+    def last_index(self) -> int:
+        """Returns the end of the log."""
+        return self._log.last_index
+
+    def _own_id(self) -> str:
+        return self._membership.identity.replica_id
+
+    def _counts(self, node: Node) -> bool:
+        """Whether a peer is a voter."""
+        return node in self._SyncObj__otherNodes
+
+    def _note_configurations(self, entries: Sequence[Any]) -> None:
+        """Takes the configurations among entries that are about to be written.
+
+        Raises:
+            DiskFullError: None of them counts.
+        """
+        found = configurations_in(entries)
+        if not found:
+            return
+        try:
+            for configuration in found:
+                self._membership.append(configuration)
+        except DiskFullError:
+            self._membership.truncated(found[0].index)
+            raise
+        self._members_changed()
+
+    def _configurations_cut(self, index: int) -> None:
+        """Goes back to the configuration before, if entries from `index` on held a later one."""
+        try:
+            self._membership.truncated(index)
+        finally:
+            self._members_changed()  # it is gone from the log, whether or not that was noted
+
+    def _settle_configuration(self) -> None:
+        """Takes note of a configuration that has been committed."""
+        if not self._membership.is_settled and self._membership.settle(
+            int(self._SyncObj__raftCommitIndex)
+        ):
+            self._members_changed()
+
+    def _members_changed(self) -> None:
+        """Makes what counts what the configuration says."""
+        current, known = self._membership.current, self._membership.peers()
+        for peer_id in [peer_id for peer_id in self._peers if peer_id not in known]:
+            self._forget(peer_id)
+        for peer_id, member in known.items():
+            if self._lives.get(peer_id) != member.incarnation:
+                self._forget(peer_id)  # somebody else under the same name
+                self._peers[peer_id] = Peer(peer_id)
+                self._lives[peer_id] = member.incarnation
+        self._peers = {peer_id: self._peers[peer_id] for peer_id in known}
+        self._targets = {
+            peer_id: peer
+            for peer_id, peer in self._peers.items()
+            if current.has(peer_id, self._lives[peer_id])
+        }
+        voters = set(current.voters)
+        heard = {p for i, p in self._targets.items() if i in voters}
+        self._SyncObj__otherNodes = heard | self._voters_gone(current)
+        self._SyncObj__readonlyNodes = {p for i, p in self._targets.items() if i not in voters}
+        if self._SyncObj__raftState == LEADER:
+            self._follow_targets()
+        self._host.members_changed()
+
+    def _voters_gone(self, current: Configuration) -> set[Peer]:
+        """Returns stand-ins for voters whose names have another life by now.
+
+        They count until the configuration that removed them is known here, and nobody answers for
+        them. Without them who is far behind could be a majority of fewer, even of itself.
+        """
+        own = self._own_id()
+        gone = {
+            Peer(f"{member.id} (incarnation {member.incarnation})")
+            for member in current.members
+            if member.is_voter and member.id != own and member.id not in self._targets
+        }
+        for peer in gone:  # as a leader
+            self._SyncObj__raftNextIndex.setdefault(peer, self._log.last_index + 1)
+            self._SyncObj__raftMatchIndex.setdefault(peer, 0)
+            self._SyncObj__lastResponseTime.setdefault(peer, float("-inf"))
+        return gone
+
+    def _forget(self, peer_id: str) -> None:
+        peer = self._peers.pop(peer_id, None)
+        self._lives.pop(peer_id, None)
+        if peer is not None:
+            self._SyncObj__connectedNodes.discard(peer)
+            self._stop_sending(peer_id)
+
+    def _follow_targets(self) -> None:
+        """As leader: sends to who is a member now, and to nobody else."""
+        for peer_id in [peer_id for peer_id in self._progress if peer_id not in self._targets]:
+            self._stop_sending(peer_id)
+        now = self._time.now
+        for peer_id, peer in self._targets.items():
+            if peer_id not in self._progress:
+                progress = self._progress[peer_id] = Progress()
+                progress.last_progress = now
+                self._SyncObj__raftNextIndex[peer] = self._log.last_index + 1
+                self._SyncObj__raftMatchIndex[peer] = 0
+                self._SyncObj__lastResponseTime[peer] = now
+
+    def _stop_sending(self, peer_id: str) -> None:
+        self._progress.pop(peer_id, None)
+        self._drop_outgoing(peer_id)
+
+    def _snapshot_progress(self, peer_id: str) -> dict[str, int]:
+        raise NotImplementedError
+
+    def _drop_outgoing(self, peer_id: str | None = None) -> None:
+        raise NotImplementedError
+
+
+class Quorum(Roster):
+    """The part of the engine that counts majorities."""
+
+    _config: RaftConfig
+    _SyncObj__raftCommitIndex: int
+
+    def _is_majority(self, others: int) -> bool:
+        """Whether so many of the other voters decide, together with this one."""
+        return bool((others + 1) * 2 > len(self._SyncObj__otherNodes) + 1)
+
+    def can_commit(self) -> bool:
+        """Whether a leader's next tick will find something to commit."""
+        return self._committable() > self._SyncObj__raftCommitIndex
+
+    def _commit(self) -> None:
+        """Commits what a majority has confirmed."""
+        self._SyncObj__raftCommitIndex = max(self._SyncObj__raftCommitIndex, self._committable())
+
+    def _committable(self) -> int:
+        """Returns up to where the log may be committed now; 0 if nothing is to be concluded.
+
+        Never by counting confirmations of an earlier term's entry, which the next leader may still
+        replace: such entries are committed with the first of this term, however many there are.
+        """
+        match = self._SyncObj__raftMatchIndex
+        confirmed = [match[peer] for peer in self._SyncObj__otherNodes]
+        if confirmed:
+            confirmed.sort(reverse=True)
+            index = int(confirmed[(len(confirmed) + 1) // 2 - 1])
+        else:
+            index = self._log.durable_index
+        return index if index >= self._SyncObj__noopIDx else 0
+
+    def _last_to_confirm(self) -> list[str]:
+        """Returns the voters beyond a majority, of those that have confirmed most; see `spares`."""
+        if any(progress.is_full for progress in self._progress.values()):
+            return []
+        voters = sorted(self.voter_ids(), key=lambda voter: -self._progress[voter].acked)
+        return voters[(len(self._SyncObj__otherNodes) + 1) // 2 :]
+
+    def round_confirmed(self, number: int) -> bool:
+        """Whether a majority, this replica included, answered that broadcast or a later one."""
+        answers = sum(self._progress[voter].round >= number for voter in self.voter_ids())
+        return self._is_majority(answers)
+
+    def reached_followers(self) -> list[Progress]:
+        """Returns, on a leader, what it knows of the followers that are connected and answer."""
+        heard = self._SyncObj__lastResponseTime
+        since = self._time.now - self._config.election_timeout_max_ms / 1000
+        return [
+            self._progress[name]
+            for name, peer in self._targets.items()
+            if peer in self._SyncObj__connectedNodes and heard[peer] > since
+        ]
+
+    def full_replicas(self) -> list[str]:
+        """Returns, on a leader, whose full disks keep the group from storing more; often nobody.
+
+        What a leader accepts and no majority has room for stays in its log, uncommitted, and
+        holds up all that follows, also what would make room.
+        """
+        if self._log.is_nearly_full:
+            return [self._own_id()]
+        full = [
+            name
+            for name, peer in self._targets.items()
+            if self._progress[name].is_full and self._counts(peer)
+        ]
+        if not full:
+            return full
+        reached = self._SyncObj__connectedNodes
+        others = self._SyncObj__otherNodes
+        able = sum(peer in reached and peer.id not in full for peer in others)
+        return [] if self._is_majority(able) else full
+
+    def _check_quorum(self) -> None:
+        """Gives the office up when no majority has answered for a while: another may lead."""
+        heard = self._SyncObj__lastResponseTime
+        deadline = self._time.now - self._config.check_quorum_ms / 1000
+        if not self._is_majority(sum(heard[peer] > deadline for peer in self._SyncObj__otherNodes)):
+            logger.info(
+                "stepping down, no majority has answered for %d ms", self._config.check_quorum_ms
+            )
+            self._SyncObj__setState(FOLLOWER)
+            self._SyncObj__raftLeader = None
+
+
+class Elections(Quorum):
+    """The part of the engine that is about becoming and ceasing to be the leader."""
+
+    _SyncObj__raftElectionDeadline: float
+    _random: random_module.Random
+    _pre_votes: set[str] | None
+    _pre_vote_round: int
+    _pre_vote_end: float
+    _last_leader_contact: float
+
+    def _can_campaign(self) -> bool:
+        """Whether an election makes sense: learners do not stand, and nobody wins alone."""
+        voters = self._SyncObj__otherNodes
+        return self._membership.is_voter and (
+            not voters or not voters.isdisjoint(self._SyncObj__connectedNodes)
+        )
+
+    def has_leader(self) -> bool:
+        """Whether this replica leads, or has heard from its leader as lately as it should have."""
+        silent_ms = (self._time.now - self._last_leader_contact) * 1000
+        return bool(
+            self._SyncObj__raftState == LEADER or silent_ms < self._config.election_timeout_max_ms
+        )
+
+    def paused(self, seconds: float) -> None:
+        """Takes note that this replica did not run for so long: then others were not silent.
+
+        What they sent meanwhile is yet to be read, or, if all stood still, yet to be sent. Who is
+        really gone is missed as soon as without the pause, counted in time that this replica ran.
+        """
+        self._begin()
+        self._last_leader_contact = min(self._last_leader_contact + seconds, self._time.now)
+        self._SyncObj__raftElectionDeadline += seconds
+        heard = self._SyncObj__lastResponseTime
+        for peer in heard:
+            heard[peer] = min(heard[peer] + seconds, self._time.now)
+
+    def _campaign_if_due(self) -> None:
+        """Holds a pre-vote when the leader has been silent for too long (defect 8).
+
+        Without it a replica that was cut off comes back with a higher term and deposes a healthy
+        leader.
+        """
+        now = self._time.now
+        if self._SyncObj__raftElectionDeadline >= now or not self._can_campaign():
+            return
+        if not self._SyncObj__otherNodes:
+            self._stand()
+            return
+        # A pre-vote changes nothing, so it may be repeated soon when there is no leader to disturb:
+        # the others may notice a little later that its connection was closed. It stays the same
+        # question meanwhile, or answers that take longer than that would never count.
+        leader_gone = self._last_leader_contact == float("-inf")
+        self._SyncObj__raftElectionDeadline = now + (
+            self._short_delay() if leader_gone else self._SyncObj__generateRaftTimeout()
+        )
+        if self._pre_votes is None or now >= self._pre_vote_end:
+            self._pre_votes = set()
+            self._pre_vote_round += 1
+            self._pre_vote_end = now + self._config.election_timeout_min_ms / 1000
+        self._ask_voters("pre_vote", self._SyncObj__raftCurrentTerm + 1, round=self._pre_vote_round)
+
+    def _stand(self) -> None:
+        """Enters the next term as a candidate."""
+        self._pre_votes = None
+        now = self._time.now
+        self._SyncObj__raftElectionDeadline = now + self._SyncObj__generateRaftTimeout()
+        self._SyncObj__raftLeader = None
+        self._SyncObj__setState(CANDIDATE)
+        self._SyncObj__setCurrentTerm(self._SyncObj__raftCurrentTerm + 1, self._own_id())
+        self._SyncObj__votesCount = 1
+        if self._SyncObj__otherNodes:
+            self._ask_voters("request_vote", self._SyncObj__raftCurrentTerm)
+        else:
+            self._SyncObj__onBecomeLeader()
+        self._host.state_changed()
+
+    def _ask_voters(self, type_: str, term: int, **more: int) -> None:
+        question = {
+            "type": type_,
+            "term": term,
+            "last_log_index": self._log.last_index,
+            "last_log_term": self._log.last_term,
+            **more,
+        }
+        for peer_id in self.voter_ids():
+            self._host.send(peer_id, question)
+
+    def _on_pre_vote(self, node: Node, message: dict[str, Any]) -> None:
+        current = self._SyncObj__raftCurrentTerm
+        theirs = (message["last_log_term"], message["last_log_index"])
+        silence = self._time.now - self._last_leader_contact
+        granted = (
+            message["term"] > current
+            and theirs >= (self._log.last_term, self._log.last_index)
+            and self._SyncObj__raftState != LEADER
+            and silence * 1000 >= self._config.election_timeout_min_ms
+        )
+        self._host.send(
+            node.id,
+            {
+                "type": "pre_vote_response",
+                "term": message["term"],
+                "current_term": current,
+                "granted": granted,
+                "round": message.get("round", 0),
+            },
+        )
+
+    def _on_pre_vote_response(self, node: Node, message: dict[str, Any]) -> None:
+        if self._SyncObj__raftState == LEADER:
+            return
+        if message["current_term"] > self._SyncObj__raftCurrentTerm:
+            self._step_down(message["current_term"])
+            return
+        if (
+            self._pre_votes is None
+            or not self._counts(node)
+            or message["term"] != self._SyncObj__raftCurrentTerm + 1
+            # An answer to an earlier question says nothing about now; the first release has none.
+            or message.get("round", 0) not in (0, self._pre_vote_round)
+        ):
+            return
+        if not message["granted"]:
+            self._pre_votes.discard(node.id)
+            return
+        self._pre_votes.add(node.id)
+        if self._is_majority(len(self._pre_votes)):
+            self._stand()
+
+    def _step_down(self, term: int) -> None:
+        """Enters a later term as a follower without a leader."""
+        self._SyncObj__setCurrentTerm(term, None)
+        self._SyncObj__setState(FOLLOWER)
+        self._SyncObj__raftLeader = None
+        self._pre_votes = None
+        self._host.state_changed()
+
+    def _state_changed(self, _old: int, _new: int) -> None:
+        self._pre_votes = None
+        self._host.state_changed()
+
+    def _SyncObj__generateRaftTimeout(self) -> float:
+        config = self._config
+        return (
+            self._random.uniform(config.election_timeout_min_ms, config.election_timeout_max_ms)
+            / 1000
+        )
+
+    def _short_delay(self) -> float:
+        return self._random.uniform(0.005, self._config.reset_election_max_ms / 1000)
+
+    # --- handing over ----------------------------------------------------------------------
+
+    def is_caught_up(self, peer_id: str) -> bool:
+        """Whether, on a leader, a connected follower has confirmed the whole log."""
+        peer, progress = self._targets.get(peer_id), self._progress.get(peer_id)
+        return (
+            peer is not None
+            and progress is not None
+            and peer in self._SyncObj__connectedNodes
+            and progress.acked == self._log.last_index
+        )
+
+    def send_timeout_now(self, peer_id: str) -> bool:
+        """Asks a follower to hold an election at once; False if it could not be sent."""
+        message = {"type": "timeout_now", "term": self._SyncObj__raftCurrentTerm}
+        return self._host.send(peer_id, message)
+
+    def _on_timeout_now(self, node: Node, message: dict[str, Any]) -> None:
+        """Holds an election without a pre-vote: the leader itself wants to be replaced.
+
+        One that was late, or that comes from somebody else, is ignored: it would depose a healthy
+        leader.
+        """
+        leader = self._SyncObj__raftLeader
+        if (
+            message["term"] != self._SyncObj__raftCurrentTerm
+            or self._SyncObj__raftState != FOLLOWER
+            or leader is None
+            or leader != node
+            or not self._membership.is_voter
+        ):
+            return
+        self._stand()
+
+
+PIECE_BYTES = 256 * 1024
+PIECES_IN_FLIGHT = 8
+
+
+class OutgoingSnapshot:
+    """A snapshot on its way to one follower."""
+
+    __slots__ = ("confirmed", "last_progress", "reader", "sent")
+
+    def __init__(self, reader: SnapshotReader, now: float) -> None:
+        self.reader = reader
+        self.confirmed = 0  # bytes that the follower has
+        self.sent = 0  # bytes on their way or there; one more than the size: the end as well
+        self.last_progress = now
+
+    def next_piece(self) -> int | None:
+        """Returns where the next piece begins; the size for the end; None while it must wait."""
+        size = self.reader.size_bytes
+        if self.sent < size:
+            in_flight = self.sent - self.confirmed
+            return self.sent if in_flight < PIECE_BYTES * PIECES_IN_FLIGHT else None
+        return size if self.confirmed == size and self.sent == size else None
+
+    def advanced(self, position: int, now: float) -> None:
+        """Takes the follower's word for how much it has; less than before: it began anew."""
+        if position != self.confirmed:
+            self.last_progress = now
+        if position < self.confirmed or position > self.sent:
+            self.sent = position
+        self.confirmed = position
+
+    def restart(self, now: float) -> None:
+        """Sends again what is not confirmed."""
+        self.sent = self.confirmed
+        self.last_progress = now
+
+
+class IncomingSnapshot:
+    """A snapshot that arrives."""
+
+    __slots__ = ("configuration", "installing", "key", "writer")
+
+    def __init__(self, key: tuple[int, int, int], writer: SnapshotWriter) -> None:
+        self.key = key  # applied index, size, checksum
+        self.writer = writer
+        self.installing = False
+        self.configuration: Configuration | None = None  # the leader's, with the end
+
+
+class CatchUp(Elections):
+    """The part of the engine that exchanges snapshots."""
+
+    _round: int
+    _verified: int
+    _outgoing: dict[str, OutgoingSnapshot]
+    _incoming: IncomingSnapshot | None
+    _ack: dict[str, Any] | None
+
+    # --- the leader's side -----------------------------------------------------------------
+
+    def _ask_floor(self, node: Node) -> None:
+        """Asks next whether the follower holds the first entry of this log."""
+        progress = self._progress[node.id]
+        progress.floor_asked = self._log.first_index
+        self._SyncObj__raftNextIndex[node] = self._log.first_index + 1
+
+    def _needs_snapshot(self, node: Node, next_index: int) -> bool:
+        """Whether a follower that asked for this entry must get a snapshot. Begins sending it."""
+        first = self._log.first_index
+        if next_index > first or first == 1:
+            return False
+        if next_index > self._progress[node.id].floor_asked:
+            # Not asked yet, or not answered. One that lacks an earlier first entry lacks this one
+            # as well: under a narrow link the front may move faster than answers come.
+            self._ask_floor(node)
+            return False
+        reader = self._host.open_snapshot()
+        if reader is None or reader.applied_index < first:
+            logger.warning("follower %s needs a snapshot, and there is none", node.id)
+            if reader is not None:
+                reader.close()
+            self._ask_floor(node)
+            return False
+        logger.info(
+            "sending a snapshot: follower=%s applied_index=%d size_bytes=%d",
+            node.id,
+            reader.applied_index,
+            reader.size_bytes,
+        )
+        self._drop_outgoing(node.id)
+        self._outgoing[node.id] = OutgoingSnapshot(reader, self._time.now)
+        return True
+
+    def _snapshot_progress(self, peer_id: str) -> dict[str, int]:
+        """Returns which snapshot is on its way to a follower, and how much of it is there."""
+        outgoing = self._outgoing.get(peer_id)
+        if outgoing is None:
+            return {"snapshot_index": 0, "snapshot_bytes": 0}
+        index = outgoing.reader.applied_index
+        return {"snapshot_index": index, "snapshot_bytes": outgoing.confirmed}
+
+    def _drop_outgoing(self, peer_id: str | None = None) -> None:
+        for found in [peer_id] if peer_id is not None else list(self._outgoing):
+            outgoing = self._outgoing.pop(found, None)
+            if outgoing is not None:
+                outgoing.reader.close()
+
+    def _pump_snapshot(self, node: Node, *, heartbeat: bool = False) -> None:
+        """Sends as many pieces as the follower may have on their way."""
+        outgoing = self._outgoing[node.id]
+        now = self._time.now
+        if heartbeat:
+            silent_ms = (now - outgoing.last_progress) * 1000
+            if silent_ms >= self._config.retransmit_ms and not self._host.buffered_bytes(node.id):
+                # Not while the network has not even taken it all: over a slow link the same pieces
+                # would queue up again and again, before any new one.
+                outgoing.restart(now)
+            # Also without anything to send: the follower must hear of its leader.
+            self._send_piece(node, outgoing, outgoing.confirmed, b"")
+        while (position := outgoing.next_piece()) is not None:
+            if position == outgoing.reader.size_bytes:
+                if self._send_end(node, outgoing):
+                    outgoing.sent += 1
+                return
+            data = outgoing.reader.read(position, PIECE_BYTES)
+            if not data or not self._send_piece(node, outgoing, position, data):
+                return
+            outgoing.sent = position + len(data)
+
+    def _send_piece(
+        self, node: Node, outgoing: OutgoingSnapshot, position: int, data: bytes
+    ) -> bool:
+        reader = outgoing.reader
+        return self._host.send(
+            node.id,
+            {
+                "type": "snapshot_piece",
+                "term": self._SyncObj__raftCurrentTerm,
+                "round": self._round,
+                "applied_index": reader.applied_index,
+                "size": reader.size_bytes,
+                "crc": reader.crc,
+                "position": position,
+                "piece_crc": zlib.crc32(data),
+                "records": [data],
+            },
+        )
+
+    def _send_end(self, node: Node, outgoing: OutgoingSnapshot) -> bool:
+        first = self._log.first_index
+        if first > outgoing.reader.applied_index:
+            # Cannot be: the log keeps what the newest snapshot needs. Begin with a newer one.
+            self._drop_outgoing(node.id)
+            self._ask_floor(node)
+            return False
+        records, _ = self._log.read_records(first, 1)
+        # The newest one that is committed; what comes later is in the log that follows.
+        self._settle_configuration()
+        return self._host.send(
+            node.id,
+            {
+                "type": "snapshot_end",
+                "configuration": encode_configuration(self._membership.committed),
+                "term": self._SyncObj__raftCurrentTerm,
+                "round": self._round,
+                "applied_index": outgoing.reader.applied_index,
+                "crc": outgoing.reader.crc,
+                "records": records,
+            },
+        )
+
+    def _on_snapshot_reply(self, node: Node, message: dict[str, Any]) -> None:
+        if message["term"] > self._SyncObj__raftCurrentTerm:
+            self._step_down(message["term"])
+            return
+        if (
+            self._SyncObj__raftState != LEADER
+            or message["term"] != self._SyncObj__raftCurrentTerm
+            or node.id not in self._progress
+        ):
+            return
+        now = self._time.now
+        progress = self._progress[node.id]
+        self._heard_from(node, message["round"], now)
+        outgoing = self._outgoing.get(node.id)
+        if outgoing is None or message["applied_index"] != outgoing.reader.applied_index:
+            return
+        if message["first_index"]:
+            # Installed: the follower's log holds our first entry (of then), durably.
+            logger.info("snapshot installed: follower=%s", node.id)
+            self._drop_outgoing(node.id)
+            progress.restart(now)
+            progress.confirmed(message["first_index"], now)
+            self._SyncObj__raftNextIndex[node] = message["first_index"] + 1
+            self._host.wake()
+            return
+        if message["round"] < message["term"] * ROUNDS_PER_TERM:
+            return  # how much it had of one that was sent in an earlier term
+        outgoing.advanced(message["position"], now)
+        self._pump_snapshot(node)
+
+    def _heard_from(self, node: Node, number: int, now: float) -> None:
+        """Notes that a follower answered this leader."""
+        self._SyncObj__lastResponseTime[node] = now
+        progress = self._progress[node.id]
+        progress.round = max(progress.round, number)
+
+    # --- the follower's side ---------------------------------------------------------------
+
+    def _on_snapshot_piece(self, node: Node, message: dict[str, Any]) -> None:
+        if message["term"] < self._SyncObj__raftCurrentTerm:
+            self._reply_snapshot(node, message, position=0)
+            return
+        self._follow(node, message["term"])
+        try:
+            data = message["payload"]
+            if self._incoming is None and (message["position"] or not data):
+                # Of one that is installed already, or whose beginning was lost.
+                self._reply_snapshot(node, message, position=0)
+                return
+            incoming = self._receiving(message)
+            fits = data and message["position"] == incoming.writer.position
+            if fits and not incoming.installing and zlib.crc32(data) == message["piece_crc"]:
+                incoming.writer.write(data)
+        except DiskFullError as error:
+            logger.warning("snapshot not stored: %s", error)
+            self._drop_incoming()
+            return
+        self._reply_snapshot(node, message, position=incoming.writer.position)
+
+    def _receiving(self, message: dict[str, Any]) -> IncomingSnapshot:
+        key = (message["applied_index"], message["size"], message["crc"])
+        incoming = self._incoming
+        if incoming is not None and (incoming.installing or incoming.key == key):
+            return incoming
+        self._drop_incoming()
+        logger.info("receiving a snapshot: applied_index=%d size_bytes=%d", key[0], key[1])
+        incoming = self._incoming = IncomingSnapshot(key, self._host.receive_snapshot(*key))
+        return incoming
+
+    def _drop_incoming(self) -> None:
+        incoming, self._incoming = self._incoming, None
+        if incoming is not None and not incoming.installing:
+            incoming.writer.abort()
+
+    def _on_snapshot_end(self, node: Node, message: dict[str, Any]) -> None:
+        if message["term"] < self._SyncObj__raftCurrentTerm:
+            self._reply_snapshot(node, message, position=0)
+            return
+        self._follow(node, message["term"])
+        [first] = self._log.decode_records(memoryview(message["payload"]))
+        log = self._log
+        if log.term_at(first.index) == first.term or first.index < log.first_index:
+            # Nothing has to be dropped, or it was already: a snapshot of an earlier leader may have
+            # put the front further. Everything before it is committed, so appends will do.
+            held = max(first.index, log.first_index)
+            if log.durable_index >= held:
+                self._drop_incoming()
+                self._reply_snapshot(node, message, position=0, first_index=held)
+            return
+        incoming = self._incoming
+        if incoming is None or incoming.installing:
+            return
+        applied_index, size, crc = incoming.key
+        if (
+            (applied_index, crc) != (message["applied_index"], message["crc"])
+            or incoming.writer.position != size
+            or first.index <= self._SyncObj__raftCommitIndex
+            or first.index > applied_index
+        ):
+            self._reply_snapshot(node, message, position=incoming.writer.position)
+            return
+        incoming.configuration = decode_configuration(message["configuration"])
+        incoming.installing = True
+        record = bytes(message["payload"])
+
+        def done(error: DLedgerError | None) -> None:
+            self._incoming = None
+            if error is not None:
+                logger.warning("snapshot not installed: %s", error)
+                self._reply_snapshot(node, message, position=0)
+                return
+            self._reply_snapshot(node, message, position=0, first_index=first.index)
+
+        self._host.install_snapshot(incoming.writer, record, done)
+
+    def close_snapshots(self) -> None:
+        """Lets go of what is being sent and received."""
+        self._drop_outgoing()
+        self._drop_incoming()
+
+    def may_install(self, record: bytes) -> bool:
+        """Whether the log still has to give way to one that begins with this record.
+
+        Meanwhile another leader may have sent entries.
+        """
+        [first] = self._log.decode_records(memoryview(record))
+        held = self._log.term_at(first.index) == first.term
+        incoming = self._incoming
+        if held or first.index <= self._SyncObj__raftCommitIndex or incoming is None:
+            return False
+        if incoming.configuration is not None:
+            # Before the log is dropped. It is committed, so it counts whatever comes of this; and
+            # of what this log holds beyond the commit index nothing can be committed any more: a
+            # change of its own would otherwise pass for a committed one behind the new log's front.
+            self._membership.install(incoming.configuration)
+            self._members_changed()
+        return True
+
+    def installed(self, applied_index: int) -> None:
+        """Takes note that log and state were replaced."""
+        first = self._log.first_index
+        invariant(
+            first == self._log.last_index <= applied_index,
+            "the log after an installation is not its first entry",
+            first_index=first,
+            last_index=self._log.last_index,
+            applied_index=applied_index,
+        )
+        self._SyncObj__raftLastApplied = applied_index
+        self._SyncObj__raftCommitIndex = first
+        self._verified = 0
+        self._ack = None
+
+    def _reply_snapshot(
+        self, node: Node, message: dict[str, Any], *, position: int, first_index: int = 0
+    ) -> None:
+        self._host.send(
+            node.id,
+            {
+                "type": "snapshot_reply",
+                "term": self._SyncObj__raftCurrentTerm,
+                "round": self._round_of(message),
+                "applied_index": message["applied_index"],
+                "position": position,
+                "first_index": first_index,
+            },
+        )
+
+    def _round_of(self, message: dict[str, Any]) -> int:
+        """Returns the number of a leader's broadcast, for the answer to it; 0 if it says nothing.
+
+        An answer carries the term of now, and may be late: an installation takes its time. The
+        first releases count their rounds from 0 whenever they are started, and would take the
+        number of an earlier life, in an earlier term, for one of this.
+        """
+        is_of_now = message["term"] == self._SyncObj__raftCurrentTerm
+        return int(message["round"]) if is_of_now else 0
+
+    def _follow(self, node: Node, term: int) -> None:
+        raise NotImplementedError
+
+
+TURN_S: Final = 0.025  # a third of a heartbeat
+# So many in any case: on a busy machine a turn is long whatever it does.
+COUNT_LEAST: Final = 512
+# A leader that is so far behind does not serve yet.
+UNAPPLIED_MANY: Final = 10_000
+_PAUSE_PER_TURN: Final = 3
+
+
+class Stride:
+    """How many entries one turn applies: as many as fit into its time."""
+
+    def __init__(self, count_max: int) -> None:
+        self.count = self._count_min = min(COUNT_LEAST, count_max)
+        self._count_max = count_max
+
+    def took(self, count: int, seconds: float) -> None:
+        """Takes note of how long the last turn was."""
+        if seconds > TURN_S:
+            self.count = max(self._count_min, int(count * TURN_S / seconds))
+        elif count == self.count and seconds < TURN_S / 2:
+            self.count = min(2 * count, self._count_max)
+
+
+class Applying(CatchUp):
+    """The part of the engine that hands committed entries to the state machine."""
+
+    _config: RaftConfig
+    _stride: Stride
+    _apply_at: float  # not before
+    _apply_by: float  # what was put off on a leader: not later
+    _is_applying: bool
+    _leader_unapplied: int  # entries that the leader has yet to apply, as it said last
+    _awaited: int  # followers apply up to here at once, and say so; see `apply_barriers`
+    _SyncObj__raftCommitIndex: int
+    _SyncObj__raftLastApplied: int
+
+    def unapplied(self) -> int:
+        """Returns how many committed entries are yet to be applied here."""
+        return int(self._SyncObj__raftCommitIndex - self._SyncObj__raftLastApplied)
+
+    def _apply_soon(self) -> None:
+        """Has a follower apply what is committed.
+
+        The leader, and producers, wait for what this replica syncs and confirms, and rarely for
+        what it applies: so that is done a little later, together with what comes meanwhile.
+        """
+        if self._awaited > self._SyncObj__raftLastApplied:
+            self._host.wake()
+        else:
+            self._host.wake_within(self._config.apply_delay_ms / 1000)
+
+    def apply_up_to(self, index: int) -> None:
+        """Applies what was put off, now; not if this is called by a callback of applying."""
+        while self._SyncObj__raftLastApplied < index and not self._is_applying:
+            before = self._SyncObj__raftLastApplied
+            self._apply(may_wait=False)
+            if self._SyncObj__raftLastApplied == before:
+                return  # the disk is full
+
+    def _apply(self, *, may_wait: bool = True) -> None:
+        applied = self._SyncObj__raftLastApplied
+        # Never ahead of the own disk: after a power cut the state machine must not know entries
+        # that the log lost.
+        ready = min(self._SyncObj__raftCommitIndex, self._log.durable_index)
+        if ready <= applied:
+            return
+        self._is_applying = True
+        try:
+            if may_wait and self._host.answer_early(applied, ready):
+                now = self._time.now
+                self._apply_by = min(self._apply_by, now + self._config.apply_delay_ms / 1000)
+                if now < self._apply_by:
+                    return
+            self._apply_by = float("inf")
+            self._apply_turn(applied, ready)
+        finally:
+            self._is_applying = False
+
+    def _apply_turn(self, applied: int, ready: int) -> None:
+        began = self._clock.monotonic()
+        if began < self._apply_at and self._lets_leader_go_ahead():
+            self._host.wake_within(self._apply_at - began)
+            return
+        count = min(ready - applied, self._stride.count)
+        entries = self._log.read_entries(applied + 1, count, self._config.apply_bytes_max)
+        invariant(entries, "a committed entry is not in the log", index=applied + 1)
+        if not self._host.apply(entries):
+            return
+        self._SyncObj__raftLastApplied = entries[-1].index
+        ended = self._clock.monotonic()
+        self._stride.took(len(entries), ended - began)
+        self._apply_at = ended + _PAUSE_PER_TURN * (ended - began)
+        if applied < self._awaited <= entries[-1].index:
+            self._confirm()
+        if entries[-1].index < ready:
+            self._host.wake()
+
+    def _confirm(self) -> None:
+        raise NotImplementedError
+
+    def _lets_leader_go_ahead(self) -> bool:
+        """Whether a leader on this machine has so much to apply that it does not serve yet."""
+        leader = self._SyncObj__raftLeader
+        if self._leader_unapplied < UNAPPLIED_MANY or leader is None:
+            return False
+        members = self._membership.current
+        me, other = members.member(self._own_id()), members.member(leader.id)
+        return (
+            self._SyncObj__raftState == FOLLOWER
+            and me is not None
+            and other is not None
+            and _host_of(me.raft_address) == _host_of(other.raft_address)
+        )
+
+
+def _host_of(address: str) -> str:
+    return address.rpartition(":")[0]
+
 
 NO_OP_BYTES = 64  # room that a no-op record needs at most
 _REPEATED = ("term", "session", "round")  # what an answer says of the append that it answers

@@ -25,15 +25,15 @@ from dledger.errors import (
     ReplicaReplacedError,
     StoreError,
 )
-from dledger.raft.configuration import (
+from dledger.raft.group_configuration import (
     CONFIGURATION_TYPE,
     MEMBERS_MAX,
     Configuration,
     Member,
     decode_entry,
 )
-from dledger.raft.places import Places
-from dledger.raft.protocols import Identity, LogStorage, PeerPlace
+from dledger.raft.interfaces import Identity, LogStorage, PeerPlace
+from dledger.raft.peer_addresses import Places
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from dledger.errors import FrameTooLargeError, RemoteProtocolError
-from dledger.raft.protocols import Buffer
+from dledger.raft.interfaces import Buffer
 
 PREFIX = struct.Struct(">IH")
 RAFT_FRAME_BYTES_MAX = 32 * 1024 * 1024

@@ -1,10 +1,16 @@
-"""Typed headers of what admin tools ask brokers beyond topics and groups; see `headers`."""
+"""Typed headers of what admin tools ask brokers beyond topics and groups; see `headers`.
+
+Typed headers of the requests that move consumer groups (222, 314); see `headers`.
+
+How a topic's settings are asked for.
+"""
 
 from __future__ import annotations
 
 from msgspec import Struct, field
 
-from dledger.remoting.headers import Int32, Int64
+from dledger.model import TopicConfig
+from dledger.remoting.headers import CreateTopicHeader, Int32, Int64
 
 
 class ViewStatisticsHeader(Struct, kw_only=True):
@@ -127,3 +133,41 @@ class LocateMessageResponse(Struct, kw_only=True):
     is_durable: bool = field(name="isDurable", default=False)
     is_applied: bool = field(name="isApplied", default=False)
     is_leader: bool = field(name="isLeader", default=False)
+
+
+class ResetOffsetHeader(Struct, kw_only=True):
+    """INVOKE_BROKER_TO_RESET_OFFSET. `timestamp_ms` -1: the end; `queue_id` -1: all queues."""
+
+    group: str
+    topic: str
+    timestamp_ms: Int64 = field(name="timestamp")
+    queue_id: Int32 | None = field(name="queueId", default=None)
+    offset: Int64 | None = None
+
+
+class CloneGroupOffsetHeader(Struct, kw_only=True):
+    """CLONE_GROUP_OFFSET. Without a topic: all."""
+
+    source_group: str = field(name="srcGroup")
+    target_group: str = field(name="destGroup")
+    topic: str = ""
+    offline: bool = False
+
+
+def topic_header(config: TopicConfig, attributes: str = "") -> CreateTopicHeader:
+    """Returns the request's header that gives a topic these settings.
+
+    Args:
+        config: The settings; its attributes are left alone.
+        attributes: Changes of them, `+name=value` or `-name`, joined by commas.
+    """
+    return CreateTopicHeader(
+        topic=config.name,
+        read_queue_count=config.read_queue_count,
+        write_queue_count=config.write_queue_count,
+        permission=config.permission,
+        filter_type=config.filter_type,
+        topic_flags=config.topic_flags,
+        order=config.order,
+        attributes=attributes,
+    )

@@ -11,9 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from dledger import forks
 from dledger.access.credentials import Credentials
-from dledger.addresses import split_address
 from dledger.codes import FRAME_BYTES_MAX, CommandFlag, RequestCode, ResponseCode
 from dledger.errors import (
     ClientClosedError,
@@ -26,15 +24,17 @@ from dledger.errors import (
     NotAdmittedError,
     RequestTimeoutError,
 )
-from dledger.keep_alive import DIALED_SILENT_S, keep_alive
-from dledger.lifetime import shielded, start_task
-from dledger.lookup import unanswered
+from dledger.net.addresses import split_address
+from dledger.net.dns import unanswered
+from dledger.net.sockets import DIALED_SILENT_S, keep_alive
+from dledger.remoting.authentication import CredentialsSource, log_in, signed
 from dledger.remoting.commands import Command, Ext
-from dledger.remoting.link import AnswerCallback, Asked, Body, Link, LinkLimits
-from dledger.remoting.logins import CredentialsSource, log_in, signed
+from dledger.remoting.connection import AnswerCallback, Asked, Body, Link, LinkLimits
+from dledger.runtime import forks
+from dledger.runtime.lifecycle import shielded, start_task
 from dledger.tls.config import TlsConfig
-from dledger.tls.dialing import Dialer
-from dledger.tls.failures import NO_CERTIFICATE_YET, PASSING, HandshakeError
+from dledger.tls.connector import Dialer
+from dledger.tls.diagnostics import NO_CERTIFICATE_YET, PASSING, HandshakeError
 
 logger = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ class PopMessageHeader(Struct, kw_only=True):
 
 
 class PopMessageResponse(Struct, kw_only=True):
-    """What every answer to a pop carries, found or not; see `dledger.message.receipt`."""
+    """What every answer to a pop carries, found or not; see `dledger.message.receipt_handle`."""
 
     pop_ms: Int64 = field(name="popTime", default=0)
     invisible_ms: Int64 = field(name="invisibleTime", default=0)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
-from dledger.lifetime import AsyncLifetime
+from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.testing.cluster import READY_TIMEOUT_S, LocalCluster, Partition
 
 P = ParamSpec("P")

@@ -25,16 +25,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from dledger import forks
 from dledger.client.admin.client import AsyncAdmin
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.config import build_config
 from dledger.errors import DLedgerError, InvalidParameterError, LocalProtocolError
-from dledger.lifetime import Lifetime
-from dledger.testing.hosting import NameserverHost, ReplicaHost, ReplicaState
-from dledger.testing.links import Links
-from dledger.testing.places import HOST, Ports, TemporaryHome, let_go_of_servers
-from dledger.testing.servers import BrokerConfig, NameserverConfig
+from dledger.runtime import forks
+from dledger.runtime.lifecycle import Lifetime
+from dledger.testing.partitions import Links
+from dledger.testing.resources import HOST, Ports, TemporaryHome, let_go_of_servers
+from dledger.testing.server_loader import BrokerConfig, NameserverConfig
+from dledger.testing.server_threads import NameserverHost, ReplicaHost, ReplicaState
 
 T = TypeVar("T")
 

@@ -165,7 +165,7 @@ def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
 def _trusts_itself(file: Path) -> bool:
     """Whether a certificate was signed by its own key, so that it can be trusted as it is."""
     try:
-        from dledger.tls.reading import read_certificates
+        from dledger.tls.pem import read_certificates
     except ImportError:  # without the library nobody can tell
         return True
     return any(each.issuer == each.name for each in read_certificates(file))

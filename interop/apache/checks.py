@@ -1,6 +1,6 @@
 """What our client must be able to do against any RocketMQ broker: one function a capability.
 
-The same functions run against our own brokers (tests/integration/test_client_checks.py, with every
+The same functions run against our own brokers (tests/integration/client/test_checks.py, with every
 change) and against Apache RocketMQ (`python -m interop.apache.run`). A check ends in silence, or
 raises `Different` to say what a broker does instead, or fails.
 """

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from broker.__main__ import main as broker_main
 from broker.server import Broker
-from jepsen_tests.hosts.dialing import redirect_dialing
+from jepsen_tests.hosts.proxy_dialer import redirect_dialing
 from jepsen_tests.hosts.skewed_clock import SkewedClock
-from jepsen_tests.planted.parts import PLANTS, MakeBroker
+from jepsen_tests.planted_faults.brokers import PLANTS, MakeBroker
 
 
 def main() -> int:

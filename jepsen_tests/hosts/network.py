@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from jepsen_tests.hosts.bad_links import BadLinks
 from jepsen_tests.hosts.cleanup import CleanUp
+from jepsen_tests.hosts.faulty_links import BadLinks
 from jepsen_tests.hosts.link_shape import LinkShape
 from jepsen_tests.hosts.namespace_thread import NamespaceThread
 from jepsen_tests.hosts.packet_switch import detour_port

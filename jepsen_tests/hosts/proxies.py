@@ -26,7 +26,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from dledger.listening import close_listener
+from dledger.net.sockets import close_listener
 from jepsen_tests.hosts.cleanup import CleanUp
 from jepsen_tests.hosts.network import CONTROL, Pair
 from jepsen_tests.hosts.shell import HarnessError

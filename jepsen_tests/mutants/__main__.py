@@ -18,45 +18,45 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from jepsen_tests.mutants.changes import Mutant
     from jepsen_tests.mutants.checks import Checks
+    from jepsen_tests.mutants.mutations import Mutant
 
 PLACES: Final = (
     "dledger/raft",
     "store",
     "broker/replicated",
-    "broker/popping",
+    "broker/pop",
     "broker/offsets",
     "broker/transactions",
     "broker/delays",
+    "broker/messages",
 )
-_FOR_TESTS: Final = ("store/simulated_files.py", "dledger/raft/memory_transport.py")
 _INTERNAL_ERROR: Final = 3  # pytest's status
 _HARDER: Final = 5
 _SEEDS_KNOWN: Final = 20  # of each layer, of which a mutant gets those that reach its line
 TESTS: Final = tuple(
-    f"tests/{kind}/test_{part}_*.py"
+    f"tests/{kind}/{part}/test_*.py"
     for kind in ("unit", "property")
     for part in ("store", "raft", "broker")
 )
 # Tests over real sockets, for what only they reach.
 SLOWER: Final = tuple(
-    f"tests/integration/test_{name}.py"
+    f"tests/integration/{name}.py"
     for name in (
-        "broker_pop",
-        "broker_delays",
-        "broker_catch_up",
-        "broker_resets_across_snapshots",
-        "offset_resets",
-        "transactions",
-        "topics_that_change",
-        "replaced_leader",
-        "addresses_change",
-        "broker_admin",
-        "client_beginnings",
-        "grpc_consumers",
-        "levels",
-        "team_isolation",
+        "broker/test_pop",
+        "broker/test_delays",
+        "broker/test_catch_up",
+        "broker/test_resets_across_snapshots",
+        "broker/test_offset_resets",
+        "broker/test_transactions",
+        "broker/test_topics_that_change",
+        "broker/test_replaced_leader",
+        "cluster/test_addresses_change",
+        "broker/test_admin",
+        "client/test_beginnings",
+        "grpc/test_consumers",
+        "broker/test_levels",
+        "access/test_team_isolation",
     )
 )
 
@@ -94,7 +94,7 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
 def _try_all(checks: Checks, options: argparse.Namespace) -> list[str]:
     """Tries what is not known yet; returns the survivors."""
     from jepsen_tests.mutants.checks import sources
-    from jepsen_tests.mutants.reach import reaches
+    from jepsen_tests.mutants.coverage import reaches
     from jepsen_tests.mutants.results import EQUIVALENT, Results, equal_ones, survivors, table
     from jepsen_tests.mutants.trial import Limits, chosen, verdicts
 
@@ -127,13 +127,12 @@ def _try_all(checks: Checks, options: argparse.Namespace) -> list[str]:
 
 def _drawn(options: argparse.Namespace) -> list[Mutant]:
     """Returns so many mutants by chance, nearly the same ones after a small change of the code."""
-    from jepsen_tests.mutants.changes import mutants_of
     from jepsen_tests.mutants.checks import sources
+    from jepsen_tests.mutants.mutations import mutants_of
 
     found = [
         mutant
         for path in sources(options.places)
-        if path not in _FOR_TESTS
         for mutant in mutants_of(path, Path(path).read_text())
         if options.only in str(mutant)
     ]

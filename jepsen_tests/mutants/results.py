@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from jepsen_tests.mutants.checks import SIMULATION
-from jepsen_tests.mutants.reach import digest
+from jepsen_tests.mutants.coverage import digest
 from jepsen_tests.mutants.trial import NOT_APPLIED, SURVIVED, UNREACHED, Verdict
 
 EQUIVALENT: Final = "equivalent"

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from jepsen_tests.mutants.changes import Mutant, changed_tree
 from jepsen_tests.mutants.checks import SIMULATION, Checks
-from jepsen_tests.mutants.children import Tell, Work, allow, work_through
-from jepsen_tests.mutants.marks import replace_code
-from jepsen_tests.mutants.reach import Reach
+from jepsen_tests.mutants.coverage import Reach
+from jepsen_tests.mutants.instrumentation import replace_code
+from jepsen_tests.mutants.mutations import Mutant, changed_tree
+from jepsen_tests.mutants.subprocesses import Tell, Work, allow, work_through
 
 SURVIVED: Final = "survived"
 UNREACHED: Final = "nothing reaches it"

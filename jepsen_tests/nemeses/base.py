@@ -14,7 +14,7 @@ from jepsen_tests.hosts.cluster import ClusterUnderTest
 from jepsen_tests.hosts.network import NamespaceNetwork, Network, Pair
 from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.hosts.volumes import ImageVolumes
-from jepsen_tests.nemeses.monitor import Monitor
+from jepsen_tests.nemeses.leader_monitor import Monitor
 
 LEADER, FOLLOWER, MINORITY, MAJORITY, ALL = "leader", "follower", "minority", "majority", "all"
 CLIENT = "client"  # the process on a client's host; only some nemeses can aim there

@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable
 from typing import Any, ClassVar, TypeVar
 
-from cli.cluster.members import GroupMembers
+from cli.cluster.membership import GroupMembers
 from cli.errors import CommandError
 from dledger.client.sync.admin import Admin
 from dledger.errors import DLedgerError
-from dledger.remoting.members import GroupMember
+from dledger.remoting.bodies.membership import GroupMember
 from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.nemeses.base import FOLLOWER, LEADER, Bench, Injection, Nemesis
 

@@ -1,7 +1,8 @@
 """The real broker, raft, store and client code on a virtual clock, network and disk.
 
 One seed decides everything: `dledger jepsen sim --first SEED --seeds 1 --trace` repeats a run
-exactly. `tests/property/test_sim_repeats.py` holds it to that; `disturbances` watches that the
+exactly. `tests/property/jepsen_tests/sim/test_repeats.py` holds it to that; `disturbances` watches
+that the
 product touches no real clock, chance or thread meanwhile.
 
 The layer `broker` runs whole brokers with LMDB, snapshots and retention, nameservers and clients.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 
 from dledger.client.config import ProducerConfig, PullConsumerConfig, SessionConfig
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
-from dledger.client.sending.producer import AsyncProducer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.message import UniqueKeyGenerator
 from dledger.model import MessageQueue
 from jepsen_tests.sim.loop import HostClock, Process

@@ -8,9 +8,9 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from broker import server
-from broker.offsets.commits import Committed, OffsetCommits
-from broker.sending.send import SendProcessor
-from broker.transactions.half_messages import is_half
+from broker.messages.half_messages import is_half
+from broker.offsets.commit_batcher import Committed, OffsetCommits
+from broker.send.handler import SendProcessor
 from dledger.codes import MessageFlag
 from dledger.message import Property, decode_properties, encode_properties
 from dledger.model import TopicConfig

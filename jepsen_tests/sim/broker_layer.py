@@ -30,7 +30,7 @@ from jepsen_tests.sim.broker_server import state_directory
 from jepsen_tests.sim.features import KINDS
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.loop import HostClock, Process
-from jepsen_tests.sim.retained import Dropped, value_of
+from jepsen_tests.sim.retention import Dropped, value_of
 from jepsen_tests.sim.small_limits import small_limits
 from jepsen_tests.sim.state_disk import watched
 from jepsen_tests.sim.world import LivenessError, World, definite

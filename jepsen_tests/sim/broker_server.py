@@ -24,12 +24,12 @@ from broker.config import (
     TimingSection,
     TransactionsSection,
 )
-from broker.disk.installation import read_marker
-from broker.disk.installing import FileWriter, Installer
+from broker.context import Shared
+from broker.disk.install_marker import read_marker
+from broker.disk.snapshot_install import FileWriter, Installer
 from broker.disk.stores import Stores
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.server import Broker
-from broker.shared import Shared
 from dledger.errors import DiskFullError
 from dledger.message import UniqueKeyGenerator
 from dledger.raft.node import RaftNode
@@ -43,12 +43,11 @@ from jepsen_tests.sim.broker_client import (
 )
 from jepsen_tests.sim.host import Disk, Host, SimulatedSyncWorker
 from jepsen_tests.sim.raft_layer import Listener
-from jepsen_tests.sim.retained import Dropped
+from jepsen_tests.sim.retention import Dropped
 from jepsen_tests.sim.state_disk import guard
 from jepsen_tests.sim.world import World
-from store.log.commit_log import CommitLog
-from store.log.front import FrontRemoval
-from store.state.producer_lanes import LaneLimits
+from store.log.commit_log import CommitLog, FrontRemoval
+from store.state.producer_state import LaneLimits
 from store.state.snapshots import SnapshotInfo
 
 T = TypeVar("T")
@@ -60,7 +59,7 @@ COPY_S_MAX = 1.0
 class SimulatedMaintenance:
     """The maintenance thread: one piece of work after the other, each taking the disk's time.
 
-    Satisfies `broker.disk.maintenance.Maintenance`.
+    Satisfies `broker.disk.maintenance_thread.Maintenance`.
     """
 
     def __init__(self, disk: Disk) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from jepsen_tests.sim.loop import Process
-from jepsen_tests.sim.medium import Medium
+from jepsen_tests.sim.network_state import Medium
 
 KERNEL_BUFFER_BYTES = 256 * 1024
 FIN = b"\0FIN"

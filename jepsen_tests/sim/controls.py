@@ -22,8 +22,8 @@ from jepsen_tests.sim.broker_controls import (
     delivers_early,
     shows_halves,
 )
+from jepsen_tests.sim.component_controls import SLIPS
 from jepsen_tests.sim.host import Host
-from jepsen_tests.sim.mended_controls import MENDED, aimed, exchanged
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import (
     QUEUE,
@@ -31,8 +31,8 @@ from jepsen_tests.sim.raft_layer import (
     RaftClients,
     RaftServer,
 )
+from jepsen_tests.sim.regression_controls import MENDED, aimed, exchanged
 from jepsen_tests.sim.scenario import Layer, Settings
-from jepsen_tests.sim.slip_controls import SLIPS
 from jepsen_tests.sim.stock_layer import StockServer, repeatable
 from jepsen_tests.sim.world import definite
 from store.log import record

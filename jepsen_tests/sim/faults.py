@@ -12,7 +12,7 @@ from dledger.errors import DLedgerError
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.loop import Process
 from jepsen_tests.sim.machine_faults import MachineFaults
-from jepsen_tests.sim.operating import RAFT_PORT
+from jepsen_tests.sim.membership import RAFT_PORT
 from jepsen_tests.sim.trace import LINKS
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import Any
 from dledger.model import MessageQueue
 from jepsen_tests.history import Send, queue_name
 from jepsen_tests.sim.broker_client import Client, Clients
-from jepsen_tests.sim.retained import Dropped
-from jepsen_tests.sim.retained import value_of as value_in
+from jepsen_tests.sim.retention import Dropped
+from jepsen_tests.sim.retention import value_of as value_in
 from jepsen_tests.sim.world import World
 
 REST_S = 0.1

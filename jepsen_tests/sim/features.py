@@ -12,11 +12,11 @@ from dataclasses import replace
 from typing import Any
 
 from dledger.client.config import PullConsumerConfig, PushConsumerConfig
-from dledger.client.consuming.delivery import Delivery
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
-from dledger.client.consuming.push_consumer import AsyncPushConsumer
+from dledger.client.consumer.delivery_queue import Delivery
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+from dledger.client.consumer.push_consumer import AsyncPushConsumer
+from dledger.client.producer.transactions import AsyncTransactionProducer, TransactionState
 from dledger.client.results import SendResult
-from dledger.client.sending.transaction_producer import AsyncTransactionProducer, TransactionState
 from dledger.errors import DLedgerError, RouteNotFoundError
 from dledger.message import Message, ReceivedMessage
 from dledger.model import ConsumeFrom, MessageQueue
@@ -41,7 +41,7 @@ from jepsen_tests.sim.feature import REST_S, Feature, body_of, place, value_of
 from jepsen_tests.sim.pops import Pops
 from jepsen_tests.sim.resets import Resets
 from jepsen_tests.sim.world import LivenessError, definite
-from store.state import rows
+from store.state import feature_tables
 
 TRANSACTIONS = "sim-transactions"
 GROUP = "sim-group"
@@ -272,7 +272,7 @@ class Transactions(Feature):
             return True  # who is about to start again may hold one; its state is closed until then
         brokers = (getattr(host.app, "broker", None) for host in hosts)
         stores = (broker.opened.store for broker in brokers if broker and broker.opened)
-        return any(store.rows.scan(rows.TRANSACTIONS, b"h", limit=1) for store in stores)
+        return any(store.rows.scan(feature_tables.TRANSACTIONS, b"h", limit=1) for store in stores)
 
 
 class Members(Feature):

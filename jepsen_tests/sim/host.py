@@ -14,8 +14,8 @@ from dledger.errors import DiskFullError, DLedgerError
 from jepsen_tests.sim.loop import PROCESS, HostClock, Process, VirtualLoop
 from jepsen_tests.sim.network import Network
 from jepsen_tests.sim.state_disk import needs_room, no_room
-from store.log.sync_worker import SyncSource, SyncWork, run_work
-from store.simulated_files import PowerLossError, SimulatedFileSystem
+from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
+from store.log.group_commit import SyncSource, SyncWork, run_work
 
 IDLE_S = 0.2
 CAPACITY_BYTES = 1 << 30

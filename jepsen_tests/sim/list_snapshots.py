@@ -1,6 +1,7 @@
 """Snapshots of the raft layer's list, and what lets its log drop old segments.
 
-They stand in for `broker.disk.installing` and `broker.disk.retention`: what they promise is the
+They stand in for `broker.disk.snapshot_install` and `broker.disk.retention`: what they promise is
+the
 same (a crash leaves the old log and state or the new ones), what is behind it is a list of numbers.
 """
 

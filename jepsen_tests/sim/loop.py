@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from heapq import heapify, heappop, heappush
 from typing import Any, Protocol, TypeVar
 
-from store.simulated_files import PowerLossError
+from jepsen_tests.simulated_files import PowerLossError
 
 T = TypeVar("T")
 

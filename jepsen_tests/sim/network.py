@@ -16,7 +16,7 @@ from typing import Any
 
 from jepsen_tests.sim.connection import Endpoint, Pipe
 from jepsen_tests.sim.loop import Process, VirtualLoop
-from jepsen_tests.sim.medium import LinkState, Listener, Machine, Medium
+from jepsen_tests.sim.network_state import LinkState, Listener, Machine, Medium
 
 SYN_RETRY_S = 0.25
 

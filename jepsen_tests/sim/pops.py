@@ -26,8 +26,8 @@ import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import AdminConfig, SimpleConsumerConfig
-from dledger.client.consuming.popper import Popper
-from dledger.client.consuming.simple_consumer import AsyncSimpleConsumer
+from dledger.client.consumer.pop_requests import Popper
+from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
 from dledger.codes import DEAD_LETTER_PREFIX, RequestCode
 from dledger.errors import DLedgerError
 from dledger.message import Message, Property, ReceivedMessage, decode_receipt

@@ -14,7 +14,7 @@ from random import Random
 from typing import Any
 
 from dledger.errors import DLedgerError
-from dledger.raft.configuration import Configuration, Member, bootstrap
+from dledger.raft.group_configuration import Configuration, Member, bootstrap
 from dledger.raft.node import RaftNode
 from dledger.raft.transport import TcpTransport, TransportConfig
 from jepsen_tests.history import Append, Read, make_value
@@ -26,9 +26,9 @@ from jepsen_tests.sim.list_snapshots import (
     load_state,
 )
 from jepsen_tests.sim.world import World, definite
+from jepsen_tests.simulated_files import PowerLossError
 from store.log.commit_log import CommitLog
 from store.log.config import StoreConfig
-from store.simulated_files import PowerLossError
 
 QUEUE = "log"
 COMMAND = b"\x10"

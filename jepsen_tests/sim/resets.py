@@ -22,8 +22,8 @@ from jepsen_tests.sim.broker_client import PORT, TOPIC, Client, Clients
 from jepsen_tests.sim.feature import REST_S, Feature
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.world import definite
+from store.state.feature_tables import OFFSET_RESETS
 from store.state.keys import group_prefix
-from store.state.rows import OFFSET_RESETS
 
 ANSWER_S = 3.0
 LOOK_S = 0.3

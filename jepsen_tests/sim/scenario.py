@@ -16,11 +16,11 @@ from typing import Any, Literal
 from dledger.raft.engine import Engine
 from jepsen_tests.history import Record
 from jepsen_tests.sim.broker_layer import BrokerClients
-from jepsen_tests.sim.broker_operating import BrokerOperator
+from jepsen_tests.sim.broker_membership import BrokerOperator
 from jepsen_tests.sim.broker_server import BrokerServer
 from jepsen_tests.sim.faults import Chaos
 from jepsen_tests.sim.loop import SimulationStuckError, VirtualLoop, run_virtual
-from jepsen_tests.sim.operating import Operator
+from jepsen_tests.sim.membership import Operator
 from jepsen_tests.sim.oracle import Violation
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.raft_layer import RaftClients, RaftServer

@@ -12,28 +12,28 @@ from types import ModuleType
 from typing import Any
 
 from broker.disk import retention
-from broker.popping import choice
-from broker.reading import pull
+from broker.pop import selection
+from broker.pull import handler
 from broker.topics import changes
-from store.state import cleaning, lmdb_env, mapped_pages
+from store.state import garbage_collection, lmdb_env
 
 # Each decides only how much is looked at, taken or removed at once.
 _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
-    (choice, "UNITS_SCANNED_MAX", 6),
-    (choice, "MESSAGES_TESTED_MAX", 4),
-    (choice, "CANDIDATES_MAX", 4),
-    (choice, "RUNS_SEEN_MAX", 3),
-    (choice, "RUNS_MAX", 8),
-    (pull, "UNITS_SCANNED_MAX", 6),
+    (selection, "UNITS_SCANNED_MAX", 6),
+    (selection, "MESSAGES_TESTED_MAX", 4),
+    (selection, "CANDIDATES_MAX", 4),
+    (selection, "RUNS_SEEN_MAX", 3),
+    (selection, "RUNS_MAX", 8),
+    (handler, "UNITS_SCANNED_MAX", 6),
     (retention, "MINIMUMS_PER_COMMAND", 2),
     (retention, "QUEUES_PER_TURN", 2),
-    (cleaning, "GARBAGE_REMOVED_MAX", 2),
+    (garbage_collection, "GARBAGE_REMOVED_MAX", 2),
 )
 _ALWAYS = (
     (changes, "CHECK_S", 0.4),
     (changes, "QUIET_S", 0.4),
     (lmdb_env, "CLEARS_PAGES", True),
-    (mapped_pages, "_USES_PER_LOOK", 1 << 30),  # it would look at the memory of the real process
+    (lmdb_env, "_USES_PER_LOOK", 1 << 30),  # it would look at the memory of the real process
 )
 
 

@@ -26,11 +26,11 @@ from pysyncobj.pickle import dumps, loads
 from pysyncobj.transport import Transport
 
 from dledger.errors import DiskFullError, LeadershipLostError, NotLeaderError
-from dledger.raft.upstream import LEADER, Peer, engine_clock
+from dledger.raft.pysyncobj_adapter import LEADER, Peer, engine_clock
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.raft_layer import Listener
 from jepsen_tests.sim.world import World
-from store.simulated_files import PowerLossError, SimulatedFileSystem
+from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
 
 PORT = 10_912
 TICK_S = 0.02

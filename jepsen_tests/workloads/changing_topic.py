@@ -12,7 +12,7 @@ import random
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import AdminConfig, ProducerConfig
-from dledger.client.sending.producer import AsyncProducer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.errors import DLedgerError
 from dledger.message import Message
 from dledger.model import MessageQueue

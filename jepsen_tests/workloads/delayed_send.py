@@ -6,8 +6,8 @@ import asyncio
 import random
 
 from dledger.client.config import ProducerConfig, PullConsumerConfig
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
-from dledger.client.sending.producer import AsyncProducer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.codes import DELAY_LEVELS_MS
 from dledger.errors import DLedgerError
 from dledger.message import Message, Property

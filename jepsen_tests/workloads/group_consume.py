@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from dledger.client.config import PullConsumerConfig
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.errors import DLedgerError
 from dledger.model import ConsumeFrom, MessageQueue
 from jepsen_tests.history import Group
-from jepsen_tests.planted.clients import member_class
+from jepsen_tests.planted_faults.clients import member_class
 from jepsen_tests.workloads.group_member import Handle, accept
 from jepsen_tests.workloads.log_client import session_config
 from jepsen_tests.workloads.plan import WorkerPlan

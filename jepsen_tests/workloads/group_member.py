@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig
-from dledger.client.consuming.delivery import Delivery
-from dledger.client.consuming.offsets import Offsets
-from dledger.client.consuming.process_queue import ProcessQueue
-from dledger.client.consuming.push_consumer import AsyncPushConsumer
+from dledger.client.consumer.delivery_queue import Delivery
+from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.process_queue import ProcessQueue
+from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.errors import DLedgerError
 from dledger.message import ReceivedMessage
 from dledger.model import ConsumeFrom, MessageQueue

@@ -8,12 +8,12 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from dledger.addresses import split_address
 from dledger.codes import RequestCode
 from dledger.errors import ConnectFailedError, DLedgerError
-from dledger.grpc.client import ClientConnection, connect
+from dledger.net.addresses import split_address
 from dledger.remoting.bodies import decode_kv_table
 from dledger.remoting.client import RemotingClient
+from jepsen_tests.grpc_client import ClientConnection, connect
 from jepsen_tests.workloads.plan import WorkerPlan
 
 _SERVICE = "/apache.rocketmq.v2.MessagingService/"

@@ -15,7 +15,7 @@ from typing import Final
 from google.protobuf.message import Message
 
 from dledger.client.config import PullConsumerConfig
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.errors import DLedgerError
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType, Code, Encoding, MessageType

@@ -6,8 +6,8 @@ import asyncio
 import random
 
 from dledger.client.config import ProducerConfig, PullConsumerConfig, SessionConfig
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
-from dledger.client.sending.producer import AsyncProducer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.errors import DLedgerError, OffsetOutOfRangeError
 from dledger.message import Message
 from dledger.model import MessageQueue

@@ -10,7 +10,7 @@ import asyncio
 import random
 
 from dledger.client.config import PullConsumerConfig
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.errors import DLedgerError
 from dledger.model import MessageQueue
 from jepsen_tests.history import Commit, Fetch

@@ -6,7 +6,7 @@ import asyncio
 import random
 
 from dledger.client.config import ProducerConfig
-from dledger.client.sending.producer import AsyncProducer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.errors import DLedgerError
 from dledger.message import Message
 from jepsen_tests.history import Append, queue_name

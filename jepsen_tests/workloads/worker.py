@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 from dledger.errors import DLedgerError
-from jepsen_tests.hosts.dialing import redirect_dialing
-from jepsen_tests.planted.clients import recorder_class
+from jepsen_tests.hosts.proxy_dialer import redirect_dialing
+from jepsen_tests.planted_faults.clients import recorder_class
 from jepsen_tests.workloads.changing_topic import run_changing_topic
 from jepsen_tests.workloads.delayed_send import run_delayed_send
 from jepsen_tests.workloads.final_read import run_final_read
@@ -38,7 +38,7 @@ from jepsen_tests.workloads.recorder import Recorder
 from jepsen_tests.workloads.retry_consume import run_retry_consume
 from jepsen_tests.workloads.setup_topic import run_setup
 from jepsen_tests.workloads.topic_config import run_topic_config
-from jepsen_tests.workloads.transact import run_transact
+from jepsen_tests.workloads.transactions import run_transact
 
 Activity = Callable[[WorkerPlan, Recorder, asyncio.Event], Awaitable[None]]
 

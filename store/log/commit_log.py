@@ -5,46 +5,313 @@ gathered (`store.log.group_commit`). Reads of the newest records come from memor
 ones from read-only mappings. Memory and opening time do not depend on the length of the log. How a
 log is opened after a crash, and what counts as damage, is told in `store.log.recovery`; the layout
 of each file in its own module.
+
+The segment that a log is written to, and the change to the next one.
+
+Dropping the oldest segments of a log.
+
+Whether a log may still be written, and what its disk's errors mean for it.
+
+What the metrics read from a CommitLog.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from dledger.clock import Clock, SystemClock
 from dledger.errors import (
+    DiskFailureError,
+    DiskFullError,
+    StoreClosedError,
     StoreError,
     invariant,
 )
-from store.files import FileLock, FileSystem, OsFileSystem
+from store.durable_io import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS
+from store.filesystem import FileLock, FileSystem, OsFileSystem
 from store.log import recovery
-from store.log.active_segment import ActiveSegment
 from store.log.config import StoreConfig
-from store.log.front import FrontRemoval, droppable
-from store.log.group_commit import GroupCommit
-from store.log.health import LogHealth
-from store.log.mark_file import DurableMark
+from store.log.durable_mark import DurableMark
+from store.log.group_commit import GroupCommit, Seal, SyncWorker, ThreadSyncWorker
 from store.log.members_file import load_members, save_members
+from store.log.preallocation import (
+    PAGE_BYTES,
+    TINY_RECORD_BYTES,
+    ZeroFill,
+    choose_capacity,
+    headroom_bytes,
+    margin_bytes,
+)
 from store.log.reader import LogReader
 from store.log.record import (
     HEADER_BYTES,
+    Buffer,
     LogEntry,
     decode_records,
     encode_record,
     stamped_offsets,
 )
+from store.log.recovery import remove_segment
 from store.log.reset import reset_files
-from store.log.segment import Segment, SegmentFacts
-from store.log.statistics import CommitLogStatistics
-from store.log.sync_worker import SyncWorker, ThreadSyncWorker
+from store.log.segment import Segment, SegmentFacts, segment_name
 from store.log.tail_cache import TailCache
 from store.log.verify import VerifyReport, open_error, verify_directory
 from store.log.vote_file import Vote, load_vote, save_vote, settle_vote
 
 logger = logging.getLogger(__name__)
+
+
+class LogHealth:
+    """Turns errors of the disk into ours; all but a lack of space stop the log for good."""
+
+    def __init__(self, directory: Path, group: GroupCommit) -> None:
+        self._directory = directory
+        self._group = group
+        self.is_closed = False
+
+    def check(self) -> None:
+        """Raises why the log cannot be written, if it cannot.
+
+        Raises:
+            StoreClosedError: It is closed.
+            DiskFailureError: It has failed.
+        """
+        if self.is_closed:
+            raise StoreClosedError("the log is closed")
+        if self._group.failure is not None:
+            raise self._group.failure
+
+    def fail(self, what: str, error: OSError) -> StoreError:
+        """Stops the log for good; returns what to raise."""
+        failure = DiskFailureError(f"{what} of the log failed: {error}; the replica must stop")
+        self._group.fail(failure)
+        return failure
+
+    def space_error(self, error: OSError, size_bytes: int) -> StoreError:
+        """Returns what to raise when a file could not be made or enlarged."""
+        if error.errno in NO_SPACE_ERRNOS or error.errno in SHORTAGE_ERRNOS:
+            return DiskFullError(f"no room for {size_bytes} bytes in {self._directory}: {error}")
+        return self.fail("creation of a file", error)
+
+    @contextlib.contextmanager
+    def fatal_errors(self, what: str) -> Iterator[None]:
+        """Around what must not fail half-way: any error of the disk stops the log."""
+        try:
+            yield
+        except OSError as error:
+            raise self.fail(what, error) from error
+
+    @contextlib.contextmanager
+    def replacing(self) -> Iterator[None]:
+        """Around the replacement of a small file, which either happens or changes nothing."""
+        try:
+            yield
+        except DiskFailureError as error:
+            self._group.fail(error)
+            raise
+        except OSError as error:
+            raise self.space_error(error, PAGE_BYTES) from error
+
+
+class ActiveSegment:
+    """Where the next record goes: room for it is allocated before it is written."""
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        directory: Path,
+        config: StoreConfig,
+        group: GroupCommit,
+        health: LogHealth,
+        segments: list[Segment],
+        reader: LogReader,
+    ) -> None:
+        """Begins without a segment.
+
+        Args:
+            fs: The disk.
+            directory: Of the log.
+            config: Sizes.
+            group: Seals the segments that are left.
+            health: Is told of errors.
+            segments: The log's; new ones are added at the end.
+            reader: Of the same segments.
+        """
+        self._fs = fs
+        self._directory = directory
+        self._config = config
+        self._group = group
+        self._health = health
+        self._segments = segments
+        self._reader = reader
+        self._margin_bytes = margin_bytes(config)
+        self._headroom_bytes = headroom_bytes(config) + self._margin_bytes
+        self._zero_fill = ZeroFill()
+        self.segment: Segment | None = None
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether little more can be written: no new segment can be made, and this one ends."""
+        active = self.segment
+        if active is not None and self._has_room(active, self._headroom_bytes):
+            return False
+        try:
+            choose_capacity(self._fs, self._directory, self._config, self._margin_bytes)
+        except DiskFullError:
+            return True
+        except OSError as error:
+            raise self._health.fail("free space", error) from error
+        return False
+
+    def reserve(self, size_bytes: int, base: int) -> None:
+        """Makes room for one write; see `CommitLog.reserve`.
+
+        Args:
+            size_bytes: Of records, headers included.
+            base: Physical offset at which a new segment would begin.
+        """
+        self._health.check()
+        active = self.segment
+        if active is not None and self._has_room(active, size_bytes + self._margin_bytes):
+            return
+        try:
+            self._roll(size_bytes + self._margin_bytes, base)
+        except DiskFullError:
+            fits = active is not None and self._has_room(active, size_bytes)
+            if size_bytes > TINY_RECORD_BYTES or not fits:
+                raise
+
+    def room(self, size_bytes: int, base: int) -> Segment:
+        """Returns the segment that the next write goes to. Arguments and errors as `reserve`."""
+        self.reserve(size_bytes, base)
+        if self.segment is None:
+            raise StoreClosedError("the log has no segment")
+        return self.segment
+
+    def write(self, buffers: Sequence[Buffer]) -> None:
+        """Writes behind what the segment holds; `room` was called for it.
+
+        Raises:
+            DiskFailureError: The log has failed for good.
+        """
+        active = self.segment
+        if active is None or active.file is None:
+            raise StoreClosedError("the segment is not open")
+        end = active.length + sum(map(len, buffers))
+        if zeros := self._zero_fill.after(active.length, end, active.capacity):
+            buffers = [*buffers, bytes(zeros)]
+        try:
+            self._fs.write(active.file, active.length, buffers)
+        except OSError as error:
+            # Not even a full disk is expected here: the space was allocated.
+            raise self._health.fail("write", error) from error
+
+    @staticmethod
+    def _has_room(segment: Segment, size_bytes: int) -> bool:
+        return segment.length + size_bytes <= segment.capacity
+
+    def _roll(self, needed: int, base: int) -> None:
+        """Begins a new segment with room for this many bytes."""
+        active = self.segment
+        try:
+            capacity = choose_capacity(self._fs, self._directory, self._config, needed)
+        except OSError as error:
+            raise self._health.fail("free space", error) from error
+        if active is not None and not active.length:
+            self._extend(active, capacity)
+            return
+        path = self._directory / segment_name(base)
+        try:
+            file = self._fs.create(path, capacity)
+        except OSError as error:
+            raise self._health.space_error(error, capacity) from error
+        self._group.note_names_changed()
+        if active is not None and active.file is not None:
+            seal_file, active.file = active.file, None
+            active.capacity = active.length
+            self._group.add_seal(Seal(self._fs, active, seal_file))
+            self._reader.note_read(active)
+        segment = Segment(self._fs, path, base, record_bytes_max=self._config.record_bytes_max)
+        segment.begin(file, capacity)
+        self._segments.append(segment)
+        self.segment = segment
+        logger.info("segment rolled base_offset=%d capacity_bytes=%d", base, capacity)
+
+    def _extend(self, active: Segment, capacity: int) -> None:
+        """Enlarges an empty segment: a second one cannot begin at the same offset."""
+        if active.file is None:
+            raise StoreClosedError("the log has no segment")
+        try:
+            self._fs.allocate(active.file, capacity)
+        except OSError as error:
+            raise self._health.space_error(error, capacity) from error
+        active.unmap()
+        active.capacity = capacity
+
+
+def droppable(
+    segments: Sequence[Segment], *, physical_offset: int, index_max: int, synced_offset: int
+) -> int:
+    """Returns how many segments, from the oldest, may be dropped.
+
+    Args:
+        segments: All of them in order; the last one is open for appending and always stays.
+        physical_offset: What lies at or behind it stays.
+        index_max: The entry with this index and all newer ones stay.
+        synced_offset: A segment that is not wholly synced, and thereby sealed, stays.
+    """
+    limit = min(physical_offset, synced_offset)
+    count = 0
+    for segment in segments[:-1]:
+        if segment.end > limit or segment.last_index >= index_max or not segment.count:
+            break
+        count += 1
+    return count
+
+
+class FrontRemoval:
+    """Segments that the log has let go of; `run` removes their files."""
+
+    def __init__(self, fs: FileSystem, directory: Path, segments: Sequence[SegmentFacts]) -> None:
+        self.segments = segments
+        self._fs = fs
+        self._directory = directory
+
+    def run(self) -> None:
+        """Removes the files, the oldest first. On any thread; blocks for as long as that takes.
+
+        Each removal is durable before the next: a power cut in between must not leave a gap.
+
+        Raises:
+            OSError: The disk failed. What is left is found, and dropped again, later.
+        """
+        for segment in self.segments:
+            remove_segment(self._fs, self._directory, segment.base)
+            self._fs.sync_directory(self._directory)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CommitLogStatistics:
+    """A snapshot of the log's numbers."""
+
+    first_index: int
+    last_index: int
+    durable_index: int
+    synced_index: int
+    offset_min: int
+    offset_max: int
+    segment_count: int
+    segments_mapped: int
+    tail_cache_count: int
+    tail_cache_bytes: int
+    sync_count: int
+    sync_seconds: float
+    is_failed: bool
+
 
 LOCK_NAME = "LOCK"
 

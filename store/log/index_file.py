@@ -14,7 +14,7 @@ from array import array
 from pathlib import Path
 from typing import TypeAlias
 
-from store.files import FileSystem, Mapping
+from store.filesystem import FileSystem, Mapping
 
 SUFFIX = ".index"
 TEMPORARY_SUFFIX = ".index.tmp"

@@ -11,8 +11,8 @@ import zlib
 from pathlib import Path
 
 from dledger.errors import Corruption, CorruptRecordError, invariant
-from store.files import FileSystem
-from store.log.replaced_file import read_file, replace_file
+from store.filesystem import FileSystem
+from store.log.atomic_file import read_file, replace_file
 
 FILE_NAME = "members"
 _FILE_BYTES = 32 * 1024

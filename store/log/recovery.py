@@ -1,7 +1,7 @@
 """Opening a log again: what to believe of the files that are found.
 
 The rule. `M` is the durable mark, the offset up to which this replica knew its log to be synced
-(`store.log.mark_file`). Records are read in order up to the first place `p` where no valid one
+(`store.log.durable_mark`). Records are read in order up to the first place `p` where no valid one
 lies.
 
 * `p` below `M`: bytes that had been synced are gone or changed. That is corruption, whatever
@@ -31,14 +31,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dledger.errors import Corruption, CorruptRecordError
-from store.durable import NO_SPACE_ERRNOS
-from store.files import FileSystem
+from store.durable_io import NO_SPACE_ERRNOS
+from store.filesystem import FileSystem
 from store.log.config import StoreConfig
+from store.log.durable_mark import DurableMark
 from store.log.index_file import SUFFIX, TEMPORARY_SUFFIX
-from store.log.mark_file import DurableMark
+from store.log.preallocation import PAGE_BYTES
 from store.log.record import HEADER, HEADER_BYTES, MAGIC, ScanStop, find_record
 from store.log.segment import Segment, parse_segment_name, segment_name
-from store.log.space import PAGE_BYTES
 
 logger = logging.getLogger(__name__)
 

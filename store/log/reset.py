@@ -6,10 +6,10 @@ import contextlib
 from pathlib import Path
 
 from dledger.errors import invariant
-from store.files import FileSystem
+from store.filesystem import FileSystem
 from store.log.config import StoreConfig
+from store.log.durable_mark import DurableMark
 from store.log.index_file import SUFFIX
-from store.log.mark_file import DurableMark
 from store.log.record import decode_records, stamped_offsets
 from store.log.segment import parse_segment_name, segment_name
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dledger.errors import Corruption, CorruptRecordError, invariant
-from store.files import FileSystem, Mapping
+from store.filesystem import FileSystem, Mapping
 from store.log.index_file import Positions, decode_index, encode_index, map_index, save_index
 from store.log.record import (
     HEADER,

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dledger.errors import CorruptRecordError, DiskFailureError, DiskFullError, StoreError
-from store.durable import NO_SPACE_ERRNOS
-from store.files import FileSystem, OsFileSystem
+from store.durable_io import NO_SPACE_ERRNOS
+from store.filesystem import FileSystem, OsFileSystem
 from store.log import recovery
 from store.log.config import StoreConfig
-from store.log.mark_file import DurableMark
+from store.log.durable_mark import DurableMark
 
 
 @dataclass(frozen=True, kw_only=True)

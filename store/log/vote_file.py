@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dledger.errors import Corruption, CorruptRecordError, invariant
-from store.files import FileSystem
-from store.log.replaced_file import read_file, replace_file
+from store.filesystem import FileSystem
+from store.log.atomic_file import read_file, replace_file
 
 logger = logging.getLogger(__name__)
 

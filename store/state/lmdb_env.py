@@ -12,12 +12,32 @@ Durability: a commit is *written*. It survives the death of the process, not of 
 
 Concurrency: one thread, but for `copy_to`, which may run on another one. Read transactions must be
 short: a long one keeps freed pages from being used again.
+
+Keeps small what a mapped file takes of this process's memory.
+
+Every page of a mapping that was looked at counts as memory of the process until the mapping goes,
+although the system may take it back at any time. LMDB maps its file once and for all, so a process
+would come to look as large as its state. Here the pages are given back after every so many bytes:
+the page cache keeps them, and the next access finds them there.
+
+A copy of the state that another thread writes, and that gives way when writing needs it to.
+
+While LMDB copies its file it reads it as it was at the beginning. So no page that becomes free
+meanwhile is used again: the file grows with every transaction, by some 80 KiB for a few scattered
+changes. Nor can the map grow, for it would be mapped anew under the other thread's feet. A copy
+therefore gets room beforehand, and when that is used up it ends, so that applying need not wait.
 """
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import errno
+import fcntl
+import mmap
 import os
+import re
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -34,9 +54,150 @@ from dledger.errors import (
     StoreError,
     invariant,
 )
-from store.durable import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS, allocate, open_file
-from store.state.copying import StateCopy
-from store.state.mapped_pages import MappedPages
+from store.durable_io import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS, allocate, open_file
+
+RELEASE_AFTER_BYTES: Final = 64 << 20
+# A look costs about 10 µs, and between two an ordinary use maps far less than a megabyte.
+_USES_PER_LOOK: Final = 32
+_STATM: Final = "/proc/self/statm"
+_MAPS: Final = "/proc/self/maps"
+# Address range of a mapping of a file that is shared and read-only, and its path.
+_READ_ONLY: Final = re.compile(r"([0-9a-f]+)-([0-9a-f]+) r--s \S+ \S+ [1-9][0-9]* +(/.*)")
+
+
+class MappedPages:
+    """The pages of a file that somebody else has mapped, shared and read-only.
+
+    Without Linux's `/proc` nothing is ever given back.
+
+    Concurrency: the thread that may map the file anew, and no other.
+    """
+
+    __slots__ = ("_path", "_release_after_bytes", "_release_at", "_uses")
+
+    def __init__(self, path: Path, release_after_bytes: int = RELEASE_AFTER_BYTES) -> None:
+        """Begins to watch.
+
+        Args:
+            path: The file.
+            release_after_bytes: Pages are given back when the process has mapped so many bytes
+                more, of whatever files, than it had after the last time.
+        """
+        self._path = os.path.realpath(path)
+        self._release_after_bytes = release_after_bytes
+        self._release_at = (resident_file_bytes() or 0) + release_after_bytes
+        self._uses = 0
+
+    def used(self) -> None:
+        """Takes note that the file is about to be read; looks how much is mapped now and then."""
+        self._uses += 1
+        if self._uses >= _USES_PER_LOOK:
+            self._uses = 0
+            self.look()
+
+    def look(self) -> None:
+        """Gives the pages back if there are too many."""
+        resident = resident_file_bytes()
+        if resident is not None and resident > self._release_at:
+            self._release()
+            self._release_at = (resident_file_bytes() or 0) + self._release_after_bytes
+
+    def _release(self) -> None:
+        # Looked up each time. An address kept from before may be somebody else's by now, whose
+        # memory would be lost; of a read-only shared mapping of a file nothing ever is.
+        try:
+            with open(_MAPS, encoding="utf-8", errors="surrogateescape") as lines:
+                found = [_READ_ONLY.match(line) for line in lines]
+        except OSError:
+            return  # too many open files, for one: later, then
+        for mapping in found:
+            if mapping is not None and mapping[3] == self._path:
+                start, stop = int(mapping[1], 16), int(mapping[2], 16)
+                # No more than a hint: where it is refused the pages stay, as they did before.
+                _madvise(start, stop - start)
+
+
+def resident_file_bytes() -> int | None:
+    """Returns how much of mapped files is in this process's memory, None if nobody says."""
+    try:
+        with open(_STATM, "rb", buffering=0) as file:
+            return int(file.read().split()[2]) * mmap.PAGESIZE
+    except OSError:
+        return None
+
+
+def _madvise(start: int, size_bytes: int) -> None:
+    madvise = ctypes.CDLL(None).madvise
+    madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+    madvise(start, size_bytes, mmap.MADV_DONTNEED)
+
+
+# One buffer of LMDB's is written to the end before it notices.
+_GIVE_WAY_S = 5.0
+
+
+class CopyOvertakenError(DiskFullError):
+    """So much was written meanwhile that the copy had to give way. The next one gets more room."""
+
+
+class StateCopy:
+    """One copy, from before it begins until its owner is done with it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._ended = threading.Event()
+        self._file: int | None = None
+        self._is_given_up = False
+
+    def write(self, path: Path, copy: Callable[[int], None]) -> None:
+        """Has a copy written into a new file, on any thread.
+
+        Args:
+            path: The file.
+            copy: Writes it all into a descriptor, from the beginning.
+
+        Raises:
+            CopyOvertakenError: It had to give way; the file is not whole.
+            OSError: The file cannot be made.
+        """
+        file = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        try:
+            # Past the page cache, which has better things to hold; where that is possible.
+            with contextlib.suppress(OSError):
+                flags = fcntl.fcntl(file, fcntl.F_GETFL)
+                fcntl.fcntl(file, fcntl.F_SETFL, flags | getattr(os, "O_DIRECT", 0))
+            with self._lock:
+                self._check()
+                self._file = file
+            try:
+                copy(file)
+            except Exception:
+                self._check()
+                raise
+        finally:
+            with self._lock:
+                self._file = None
+                self._ended.set()
+            os.close(file)
+
+    def give_way(self) -> bool:
+        """Ends the copy unless it is written already; returns whether nobody reads the state."""
+        with self._lock:
+            if self._ended.is_set():
+                return True
+            self._is_given_up = True
+            if self._file is None:
+                return True  # and it will not begin
+            # There is no other way to stop LMDB: what it writes next fails.
+            unwritable = open_file(Path(os.devnull), os.O_RDONLY)
+            os.dup2(unwritable, self._file, inheritable=False)
+            os.close(unwritable)
+        return self._ended.wait(_GIVE_WAY_S)
+
+    def _check(self) -> None:
+        if self._is_given_up:
+            raise CopyOvertakenError("too much was applied while the state was copied")
+
 
 ReadTransaction: TypeAlias = "lmdb.Transaction[bytes]"
 WriteTransaction: TypeAlias = "lmdb.Transaction[bytes]"

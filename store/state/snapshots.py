@@ -27,14 +27,8 @@ from typing import IO, Final
 import msgspec
 
 from dledger.errors import Corruption, CorruptRecordError, DiskFailureError
-from dledger.private_files import make_folder, open_private
-from store.durable import (
-    SHORTAGE_ERRNOS,
-    make_directory,
-    sync_directory,
-    sync_file,
-    write_file,
-)
+from dledger.runtime.private_files import make_folder, open_private
+from store.durable_io import SHORTAGE_ERRNOS, make_directory, sync_directory, sync_file, write_file
 from store.state import keys
 from store.state.lmdb_env import DATA_FILE, LOCK_FILE, UnusableStateError, read_value, store_errors
 

@@ -9,6 +9,8 @@ cache may have been lost since (see `clean_mark`), the next `open` discards the 
 is replayed.
 
 Concurrency: one thread (the event loop) uses a store.
+
+Finding messages by their keys; `keys` has the layout of the index.
 """
 
 from __future__ import annotations
@@ -31,23 +33,93 @@ from dledger.errors import (
     invariant,
 )
 from dledger.model import GroupConfig, QueueUnit, TopicConfig
-from store.durable import make_directory
-from store.state import key_index, keys
-from store.state.batch import DATABASE_NAMES, WriteBatch
-from store.state.clean_mark import CleanMark, page_cache_id, read_mark, write_mark
+from store.durable_io import make_directory
+from store.state import keys
+from store.state.clean_shutdown import CleanMark, page_cache_id, read_mark, write_mark
+from store.state.feature_tables import RowReader
 from store.state.lmdb_env import (
     DATA_FILE,
     LOCK_FILE,
     LmdbEnvironment,
+    ReadCursor,
     UnusableStateError,
     WriteTransaction,
     store_errors,
 )
-from store.state.producer_lanes import LANE_KEY, LaneBatch, Repeated, find_batch, load_lanes
-from store.state.rows import RowReader
+from store.state.metadata_cache import StateTables
+from store.state.producer_state import LANE_KEY, LaneBatch, Repeated, find_batch, load_lanes
 from store.state.snapshots import NEW_DATA_FILE, replace_data_file
-from store.state.tables import StateTables
 from store.state.timer_table import TimerReader
+from store.state.write_batch import DATABASE_NAMES, WriteBatch
+
+DATABASE: Final = "key_index"
+KEY_ENTRIES_SCANNED_MAX: Final = 65_536
+
+
+def find(
+    environment: LmdbEnvironment,
+    stem: bytes,
+    *,
+    retained_offset: int,
+    begin_ms: int,
+    end_ms: int,
+    limit: int,
+) -> list[int]:
+    """Returns physical offsets of messages with a key, the newest first.
+
+    Args:
+        environment: Holds the index.
+        stem: Of the key.
+        retained_offset: Where the messages begin that are there still.
+        begin_ms, end_ms: Oldest and newest store timestamp wanted.
+        limit: At most so many; at most 65,536 entries of the key are looked at.
+    """
+    found: list[int] = []
+    with environment.read() as transaction:
+        cursor = transaction.cursor(environment.databases[DATABASE])
+        positioned = _last_with_prefix(cursor, stem)
+        for _ in range(KEY_ENTRIES_SCANNED_MAX):
+            if not positioned or len(found) >= limit:
+                break
+            index_key, value = cursor.item()
+            if not index_key.startswith(stem):
+                break
+            physical_offset = keys.PHYSICAL_OFFSET.unpack_from(index_key, len(stem))[0]
+            if physical_offset < retained_offset:
+                break  # and so are all older ones
+            if begin_ms <= keys.STORE_TIMESTAMP.unpack(value)[0] <= end_ms:
+                found.append(physical_offset)
+            positioned = cursor.prev()
+    return found
+
+
+def highest_unique_key(
+    environment: LmdbEnvironment, topic_id: int, beginning: bytes, length: int
+) -> bytes:
+    """Returns the highest unique key of a topic that begins so and is so long; empty without one.
+
+    Args:
+        environment: Holds the index.
+        topic_id: The topic's number.
+        beginning: What the keys have in common.
+        length: Of the keys, in bytes; at most `keys.KEY_BYTES_MAX`.
+    """
+    stem = keys.STEM_HEAD.pack(topic_id, keys.KIND_UNIQUE, length) + beginning
+    with environment.read() as transaction:
+        cursor = transaction.cursor(environment.databases[DATABASE])
+        # Keys are UTF-8, which never has this byte.
+        if cursor.prev() if cursor.set_range(stem + b"\xff") else cursor.last():
+            index_key = cursor.key()
+            if index_key.startswith(stem):
+                return bytes(index_key[keys.STEM_HEAD.size : keys.STEM_HEAD.size + length])
+    return b""
+
+
+def _last_with_prefix(cursor: ReadCursor, prefix: bytes) -> bool:
+    """Positions at the last key that may have the prefix; keys end 8 bytes after it."""
+    after = prefix + b"\xff" * (keys.PHYSICAL_OFFSET.size + 1)
+    return cursor.prev() if cursor.set_range(after) else cursor.last()
+
 
 _logger = logging.getLogger(__name__)
 
@@ -381,7 +453,7 @@ class StateStore:
         if not encoded or topic_id not in self._tables.topic_names or limit <= 0:
             return []
         stem = keys.key_stem(topic_id, encoded, unique=unique)
-        return key_index.find(
+        return find(
             self._environment,
             stem,
             retained_offset=self._tables.retained_offset,
@@ -400,9 +472,7 @@ class StateStore:
             beginning: What the keys have in common.
             length: Of the keys, in bytes; at most 64.
         """
-        found = key_index.highest_unique_key(
-            self._environment, topic_id, beginning.encode(), length
-        )
+        found = highest_unique_key(self._environment, topic_id, beginning.encode(), length)
         return found.decode(errors="replace")
 
     # --- writing ----------------------------------------------------------------------------

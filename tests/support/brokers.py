@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 
 from broker.config import BrokerConfig
-from broker.replicated.levels import NEWEST
+from broker.replicated.feature_levels import NEWEST
 from broker.server import Broker
 from dledger.codes import RequestCode
 from dledger.config import build_config

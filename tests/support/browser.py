@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from cli.web.serving import ConsoleServer
-from cli.web.viewer import Cluster
+from cli.web.cluster_poller import Cluster
+from cli.web.server import ConsoleServer
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from dledger.tls.certificates import Issued, make_authority, make_certificate
 from dledger.tls.config import TlsConfig, TlsSection
-from dledger.tls.making import Issued, make_authority, make_certificate
 
 EXPIRED_DAYS = -0.001  # they begin five minutes ago
 

@@ -8,8 +8,8 @@ from dledger.client.config import (
     PushConsumerConfig,
     SessionConfig,
 )
-from dledger.client.consuming.push_consumer import AsyncPushConsumer
-from dledger.client.sending.producer import AsyncProducer
+from dledger.client.consumer.push_consumer import AsyncPushConsumer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.model import ConsumeFrom
 from nameserver.server import NameserverConfig, NameserverServer
 from tests.support.brokers import TestClient, broker_group, ready_leader, serving_leader

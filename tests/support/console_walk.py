@@ -7,9 +7,9 @@ from starlette.routing import Route
 
 from cli.web.actions import ACTIONS
 from cli.web.app import make_app
-from cli.web.console import Console
-from cli.web.viewer import Cluster
-from cli.web.writing import link
+from cli.web.cluster_poller import Cluster
+from cli.web.context import Console
+from cli.web.formatting import link
 from dledger import ConsumeFrom, Message, Producer, PushConsumer
 from tests.support.waiting import wait_until
 

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from typing import Any
 
 from dledger.client.config import ProducerConfig, PushConsumerConfig, SessionConfig
-from dledger.client.consuming.push_consumer import AsyncPushConsumer
+from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.client.hooks import HandleHook
-from dledger.client.sending.producer import AsyncProducer
-from dledger.client.sync.background import BackgroundLoop
-from dledger.client.sync.clients import PushConsumer
+from dledger.client.producer.producer import AsyncProducer
+from dledger.client.sync.background_loop import BackgroundLoop
+from dledger.client.sync.push_consumer import PushConsumer
 from dledger.message import Message, ReceivedMessage
 from dledger.model import ConsumeFrom
 from tests.support.fake_cluster import FakeCluster

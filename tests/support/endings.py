@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from dledger.client.consuming.push_consumer import AsyncPushConsumer
-from dledger.client.sync.clients import PushConsumer
+from dledger.client.consumer.push_consumer import AsyncPushConsumer
+from dledger.client.sync.push_consumer import PushConsumer
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 

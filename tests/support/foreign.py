@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from dledger.codes import FRAME_BYTES_MAX
-from dledger.remoting.commands import Command, decode_command, encode_request
-from dledger.remoting.frames import FrameDecoder
+from dledger.remoting.commands import Command, FrameDecoder, decode_command, encode_request
 
 JAVA_5_3_3 = 479
 

@@ -4,11 +4,11 @@ import asyncio
 import contextlib
 
 from broker.grpc.listener import SERVICE_NAME
-from broker.replicated.levels import NEWEST
-from dledger.addresses import split_address
-from dledger.grpc import client
+from broker.replicated.feature_levels import NEWEST
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code
+from dledger.net.addresses import split_address
+from jepsen_tests import grpc_client
 from tests.support.brokers import broker_group, serving_leader
 from tests.support.waiting import until
 
@@ -97,7 +97,7 @@ class TelemetryStream:
 async def connected(address, client_id="c", language="JAVA", context=None):
     """A client of the replica that serves gRPC at an address."""
     metadata = {"x-mq-client-id": client_id, "x-mq-language": language}
-    made = GrpcClient(await client.connect(*split_address(address), context=context), metadata)
+    made = GrpcClient(await grpc_client.connect(*split_address(address), context=context), metadata)
     try:
         yield made
     finally:

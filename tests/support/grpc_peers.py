@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from dledger.grpc import client
 from dledger.grpc.calls import Call
-from dledger.grpc.client import ClientConnection
-from dledger.grpc.frames import HEAD, HEAD_BYTES, PREFACE, FrameType, encode_frame
 from dledger.grpc.hpack import Field, HeaderDecoder, encode_field
+from dledger.grpc.http2_frames import HEAD, HEAD_BYTES, PREFACE, FrameType, encode_frame
 from dledger.grpc.server import GrpcLimits, GrpcServer
+from jepsen_tests import grpc_client
+from jepsen_tests.grpc_client import ClientConnection
 
 SERVICE = "test.Echo"
 
@@ -79,7 +79,7 @@ _endings: set[asyncio.Task[None]] = set()
 
 async def connect(host: str, port: int, **more: Any) -> ClientConnection:
     """A connection that is gone when its loop ends, also if the server has not followed it yet."""
-    connection = await client.connect(host, port, **more)
+    connection = await grpc_client.connect(host, port, **more)
 
     async def end_with_the_loop() -> None:
         try:

@@ -13,7 +13,7 @@ import zlib
 
 import msgspec
 
-from broker.access.needs import ANYBODY
+from broker.access.permissions import ANYBODY
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.access.signing import sign
 from dledger.codes import RequestCode as Code
@@ -22,8 +22,8 @@ from dledger.grpc import definitions_pb2 as pb
 from dledger.message import parse_offset_message_id
 from dledger.model import GroupConfig, MessageQueue, TopicConfig
 from dledger.remoting.bodies.clients import LockBatchBody, encode_lock_batch
-from dledger.remoting.bodies.popping import BatchAckEntry, encode_batch_ack
-from dledger.remoting.bodies.tables import encode_group_config, encode_topic_config
+from dledger.remoting.bodies.config_tables import encode_group_config, encode_topic_config
+from dledger.remoting.bodies.pop import BatchAckEntry, encode_batch_ack
 from dledger.remoting.headers import to_ext
 from tests.support.brokers import TestClient
 from tests.support.grpc_clients import grpc_group

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from broker.replicated.commands import encode_entry, encode_raise_level
-from broker.replicated.levels import NEWEST
+from broker.replicated.feature_levels import NEWEST
 from broker.replicated.state_machine import BrokerStateMachine
 from store.state.state_store import StateStore
 

@@ -12,10 +12,10 @@ from pysyncobj.transport import Transport
 
 from dledger.clock import ManualClock
 from dledger.raft.config import RaftConfig
-from dledger.raft.configuration import Configuration, Member, bootstrap
 from dledger.raft.engine import Engine
+from dledger.raft.group_configuration import Configuration, Member, bootstrap
 from dledger.raft.membership import Membership
-from dledger.raft.upstream import LEADER, engine_clock
+from dledger.raft.pysyncobj_adapter import LEADER, engine_clock
 from jepsen_tests.sim.list_snapshots import Writer
 from tests.support.memory_log import ListMachine, MemoryLog, entry
 

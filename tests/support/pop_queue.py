@@ -2,11 +2,11 @@
 
 from struct import Struct
 
-from broker.popping.choice import QueueView, Wish
+from broker.pop.selection import QueueView, Wish
 from broker.replicated.commands import encode_put_topic
-from broker.replicated.levels import NEWEST
-from broker.replicated.pop_rows import RunKey
-from broker.replicated.popped import PopMessages
+from broker.replicated.feature_levels import NEWEST
+from broker.replicated.pop_commands import PopMessages
+from broker.replicated.pop_table import RunKey
 from dledger.model import TopicConfig
 from tests.support.machine import Machine
 

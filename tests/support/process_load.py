@@ -12,8 +12,8 @@ from types import TracebackType
 from typing import Self
 
 from dledger.client.config import ProducerConfig
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
-from dledger.client.sending.producer import AsyncProducer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.errors import DLedgerError
 from dledger.message import Message
 from dledger.model import MessageQueue

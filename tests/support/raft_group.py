@@ -9,12 +9,12 @@ from functools import partial
 
 from dledger.errors import DLedgerError, ReplicationError
 from dledger.raft.config import RaftConfig
-from dledger.raft.configuration import Configuration
 from dledger.raft.engine import Engine
-from dledger.raft.memory_transport import MemoryNetwork, MemoryTransport
+from dledger.raft.group_configuration import Configuration
 from dledger.raft.node import RaftNode
 from tests.support.memory_log import ListMachine, MemoryLog
 from tests.support.memory_snapshots import MemorySnapshots
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.one_replica import group_of
 from tests.support.virtual_loop import LoopClock
 

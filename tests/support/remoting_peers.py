@@ -9,8 +9,7 @@ from typing import Any
 
 import uvloop
 
-from dledger.remoting.commands import Command, decode_command, encode_request
-from dledger.remoting.frames import FrameDecoder
+from dledger.remoting.commands import Command, FrameDecoder, decode_command, encode_request
 from dledger.remoting.server import Connection, RemotingServer, ServerConfig
 from tests.support.waiting import DEADLINE_S
 

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 
 import msgspec
 
-from broker.assembly import make_context
 from broker.replicated.commands import encode_raise_level
-from broker.replicated.levels import NEWEST
+from broker.replicated.feature_levels import NEWEST
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.server import Broker
+from broker.wiring import make_context
 from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError
 from dledger.model import Role
 from dledger.remoting.commands import Command, encode_ext

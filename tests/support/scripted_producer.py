@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from dledger.client.config import ProducerConfig, SessionConfig
-from dledger.client.sending.producer import AsyncProducer
+from dledger.client.producer.producer import AsyncProducer
 from tests.support.fake_cluster import FakeCluster
 
 QUICK = SessionConfig(request_timeout_s=1.0, connect_timeout_s=1.0, operation_timeout_s=2.0)

@@ -6,24 +6,24 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+from broker.append.appender import Appender, AppenderConfig
+from broker.append.validation import MessageIntake
+from broker.append.write_gate import WriteGate
 from broker.config import TimersSection
 from broker.delays.admission import Delays
 from broker.dispatcher import Dispatcher, Place, Route
-from broker.full_disk import WriteGate
-from broker.insight.statistics import Statistics
-from broker.replicated.effects import MessagesApplied
-from broker.replicated.levels import NEWEST
-from broker.sending.appender import Appender, AppenderConfig
-from broker.sending.intake import MessageIntake
-from broker.sending.send import SendProcessor
-from broker.topics.quotas import Quotas
+from broker.replicated.change_events import MessagesApplied
+from broker.replicated.feature_levels import NEWEST
+from broker.runtime.quotas import Quotas
+from broker.runtime.statistics import Statistics
+from broker.send.handler import SendProcessor
 from dledger.clock import ManualClock
 from dledger.errors import FlowControlError, LeadershipLostError, MessageRejectedError
 from dledger.message import pack_host
 from dledger.model import GroupConfig, TopicConfig
-from dledger.remoting.frames import decode_frames
+from dledger.remoting.commands import decode_frames
 from dledger.remoting.server import RemotingServer, ServerConfig
-from store.state.producer_lanes import Repeated
+from store.state.producer_state import Repeated
 
 TOPICS = (
     TopicConfig(name="t", topic_id=1, read_queue_count=4, write_queue_count=2),

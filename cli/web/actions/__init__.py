@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from cli.web.actions.action import Action
+from cli.web.actions.acl import REVOKE, ROLE, RULE
+from cli.web.actions.base import Action
 from cli.web.actions.groups import DELETE_GROUP, REPLAY, RESET
 from cli.web.actions.messages import GIVE_UP, RETRY, SEND, SKIP
-from cli.web.actions.rules import REVOKE, ROLE, RULE
 from cli.web.actions.topics import CREATE_TOPIC, DELETE_TOPIC, QUOTA
 from cli.web.actions.users import CREATE_USER, DELETE_USER, SWITCH_USER
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from cli.dlq import ReplayJob, replay_letters
+from cli.commands.dlq import ReplayJob, replay_letters
 from cli.shell import command_line
-from cli.web.actions.action import Action, Field, Preview, Values, to_group
-from cli.web.writing import moment_ms
+from cli.web.actions.base import Action, Field, Preview, Values, to_group
+from cli.web.formatting import moment_ms
 from dledger.errors import InvalidParameterError
 from dledger.model import ConsumeFrom
 

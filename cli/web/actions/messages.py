@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from cli.shell import command_line
-from cli.web.actions.action import Action, Field, Preview, Values, to_group
-from cli.web.writing import link
+from cli.web.actions.base import Action, Field, Preview, Values, to_group
+from cli.web.formatting import link
 from dledger.errors import InvalidParameterError
 from dledger.message import RESERVED_PROPERTIES, Message
 

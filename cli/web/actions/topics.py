@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from broker.topics.quotas import BYTES, MESSAGES
+from broker.runtime.quotas import BYTES, MESSAGES
 from cli.shell import command_line
-from cli.web.actions.action import Action, Field, Preview, Values, to_group, whole
-from cli.web.writing import link
+from cli.web.actions.base import Action, Field, Preview, Values, to_group, whole
+from cli.web.formatting import link
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin

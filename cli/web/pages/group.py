@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Final
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cli.reasons import Reason, Reasons, State
-from cli.web.console import Console
+from cli.diagnosis.reasons import Reason, Reasons, State
+from cli.web.context import Console
 from cli.web.sessions import Session
 from dledger.codes import RETRY_PREFIX
 from dledger.errors import DLedgerError, GroupNotFoundError
 
 if TYPE_CHECKING:
+    from dledger.client.admin.backlogs import GroupStanding
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.dead_letters import DeadLetter
-    from dledger.client.admin.waiting import GroupStanding
     from dledger.remoting.bodies.backlogs import QueueBacklog, TimerInfo
 
 LETTERS_SHOWN: Final = 20

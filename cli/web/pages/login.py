@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from cli.web.console import Console, form
+from cli.web.context import Console, form
 from cli.web.sessions import Session
 from dledger.access.credentials import Credentials
 from dledger.errors import DLedgerError

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cli.reasons import Reason, Reasons
-from cli.web.console import Console
+from cli.diagnosis.reasons import Reason, Reasons
+from cli.web.context import Console
+from cli.web.formatting import body_views
 from cli.web.sessions import Session
-from cli.web.writing import body_views
 from dledger.errors import InvalidParameterError, NotFoundError
 from dledger.message import RESERVED_PROPERTIES
 from dledger.model import MessageQueue

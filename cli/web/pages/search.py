@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from cli.web.console import Console
+from cli.web.context import Console
+from cli.web.formatting import link
 from cli.web.pages.topic import internal_topics
 from cli.web.sessions import Session
-from cli.web.writing import link
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DLedgerError
 

@@ -10,9 +10,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from broker.names import is_system_topic
-from cli.web.console import Console
+from cli.web.context import Console
+from cli.web.formatting import moment_ms
 from cli.web.sessions import Session
-from cli.web.writing import moment_ms
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DLedgerError
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cli.web.console import Console
+from cli.web.context import Console
 from cli.web.sessions import Session
 from dledger.errors import BrokerResponseError
 

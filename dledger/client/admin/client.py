@@ -5,28 +5,28 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
+from dledger.client.admin.backlogs import Waiting
 from dledger.client.admin.consumer_groups import ConsumerAdmin
 from dledger.client.admin.dead_letters import DeadLetters
 from dledger.client.admin.inspector import Inspector
-from dledger.client.admin.interventions import Interventions
+from dledger.client.admin.message_actions import Interventions
 from dledger.client.admin.messages import MessageAdmin
+from dledger.client.admin.offset_resets import OffsetResets
 from dledger.client.admin.replicas import GroupAdmin
-from dledger.client.admin.resets import OffsetResets
 from dledger.client.admin.topics import TopicAdmin
 from dledger.client.admin.topology import Topology
 from dledger.client.admin.users import Users
-from dledger.client.admin.waiting import Waiting
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import AdminConfig, nameserver_addresses
-from dledger.client.consuming.offsets import Offsets
-from dledger.client.identity import client_credentials
+from dledger.client.consumer.offsets import Offsets
+from dledger.client.credentials import client_credentials
 from dledger.clock import Clock, SystemClock
 from dledger.codes import RequestCode
-from dledger.lifetime import AsyncLifetime
 from dledger.remoting.bodies import (
     ClusterInfo,
     decode_kv_table,
 )
+from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
 
 

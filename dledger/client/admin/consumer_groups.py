@@ -1,15 +1,18 @@
-"""The part of the admin client that is about consumer groups and their offsets."""
+"""The part of the admin client that is about consumer groups and their offsets.
+
+A consumer group's settings in one broker group.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
-from dledger.client.admin.asking import Asking
-from dledger.client.admin.group_config import group_config
-from dledger.client.admin.resets import OffsetResets
-from dledger.client.arguments import one_of
-from dledger.client.cluster.everywhere import everywhere
-from dledger.client.consuming.offsets import Offsets
+from dledger.client.admin.offset_resets import OffsetResets
+from dledger.client.admin.requests import Asking
+from dledger.client.cluster.fan_out import everywhere
+from dledger.client.cluster.session import ClientSession
+from dledger.client.config import one_of
+from dledger.client.consumer.offsets import Offsets
 from dledger.client.results import QueueProgress
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import (
@@ -20,10 +23,12 @@ from dledger.message import (
     validate_group,
 )
 from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
+from dledger.remoting.admin_headers import CloneGroupOffsetHeader
 from dledger.remoting.bodies import (
     ConnectionList,
     decode_connection_list,
     decode_consume_stats,
+    decode_group_config,
     decode_group_list,
     decode_group_table,
     encode_group_config,
@@ -32,9 +37,29 @@ from dledger.remoting.headers import (
     DeleteGroupHeader,
     GetConsumerConnectionsHeader,
     GetConsumeStatsHeader,
+    GetGroupConfigHeader,
     QueryTopicConsumersHeader,
 )
-from dledger.remoting.reset_headers import CloneGroupOffsetHeader
+
+_ABSENT = (
+    ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
+    ResponseCode.REQUEST_CODE_NOT_SUPPORTED,  # RocketMQ before 5.0 does not say
+)
+
+
+async def group_config(
+    session: ClientSession, broker_name: str, name: str, *, timeout_s: float | None = None
+) -> GroupConfig | None:
+    """Returns a consumer group's settings, None if the broker group does not have it."""
+    code, header = RequestCode.GET_SUBSCRIPTION_GROUP_CONFIG, GetGroupConfigHeader(group=name)
+    try:
+        answer = await session.call_leader(broker_name, code, header, timeout_s=timeout_s)
+    except BrokerResponseError as error:
+        if error.code not in _ABSENT:
+            raise
+        return None
+    return decode_group_config(answer.body)
+
 
 _PUT_GROUP = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
 

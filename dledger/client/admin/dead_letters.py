@@ -13,12 +13,12 @@ from typing import Final
 
 import msgspec
 
-from dledger.access.operations import Operation
-from dledger.client.arguments import one_of
+from dledger.access.audit import Operation
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consuming.filters import subscribe
-from dledger.client.consuming.offsets import Offsets
-from dledger.client.consuming.puller import Puller
+from dledger.client.config import one_of
+from dledger.client.consumer.filters import subscribe
+from dledger.client.consumer.offsets import Offsets
+from dledger.client.consumer.pull_requests import Puller
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, RequestCode
 from dledger.errors import NotFoundError, RouteNotFoundError
 from dledger.message import Property, ReceivedMessage, encode_properties, validate_group

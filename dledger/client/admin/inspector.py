@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from dledger.client.admin.group_config import group_config
-from dledger.client.cluster.everywhere import everywhere
+from dledger.client.admin.consumer_groups import group_config
+from dledger.client.cluster.fan_out import everywhere
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import (
@@ -21,10 +21,9 @@ from dledger.errors import (
 )
 from dledger.message import ReceivedMessage
 from dledger.model import GroupConfig
-from dledger.remoting.admin_headers import LocateMessageHeader, LocateMessageResponse
+from dledger.remoting.admin_headers import LocateMessageHeader, LocateMessageResponse, topic_header
 from dledger.remoting.bodies import encode_group_config
 from dledger.remoting.headers import to_ext
-from dledger.remoting.topic_header import topic_header
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dledger.client.admin.asking import Asking
-from dledger.client.consuming.bodies import decode_messages, open_body
+from dledger.client.admin.requests import Asking
+from dledger.client.consumer.decompression import decode_messages, open_body
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dledger.client.admin.asking import Asking
+from dledger.client.admin.requests import Asking
 from dledger.codes import RequestCode
+from dledger.remoting.bodies.membership import GroupConfiguration, decode_group_configuration
 from dledger.remoting.headers import (
     AddReplicaHeader,
     RemoveReplicaHeader,
     TransferLeaderHeader,
     TransferLeaderResponse,
 )
-from dledger.remoting.members import GroupConfiguration, decode_group_configuration
 
 
 class GroupAdmin(Asking):

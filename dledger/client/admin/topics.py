@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from dledger.client.admin.asking import Asking
+from dledger.client.admin.requests import Asking
 from dledger.client.admin.topology import Topology
-from dledger.client.cluster.everywhere import everywhere
+from dledger.client.cluster.fan_out import everywhere
 from dledger.client.cluster.routes import TopicRoute
-from dledger.client.consuming.offsets import Offsets
+from dledger.client.consumer.offsets import Offsets
 from dledger.client.results import QueueBounds, TopicDescription
 from dledger.codes import Permission, RequestCode, ResponseCode
 from dledger.errors import (
@@ -23,6 +23,7 @@ from dledger.message import (
     validate_topic,
 )
 from dledger.model import MessageQueue, TopicConfig
+from dledger.remoting.admin_headers import topic_header
 from dledger.remoting.bodies import (
     decode_topic_config,
     decode_topic_list,
@@ -33,7 +34,6 @@ from dledger.remoting.headers import (
     GetTopicConfigHeader,
 )
 from dledger.remoting.nameserver_headers import DeleteTopicInNameserverHeader
-from dledger.remoting.topic_header import topic_header
 
 _COUNTS = ("read_queue_count", "write_queue_count")
 _VISIBLE_S = 5.0  # how long a new topic may take to show in the nameservers

@@ -10,6 +10,7 @@ from dledger.codes import ORDER_TOPIC_NAMESPACE, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.message import validate_topic
 from dledger.model import GroupConfig, TopicConfig
+from dledger.remoting.admin_headers import topic_header
 from dledger.remoting.bodies import decode_topic_table, encode_group_config
 from dledger.remoting.nameserver_headers import (
     DeleteKvConfigHeader,
@@ -17,7 +18,6 @@ from dledger.remoting.nameserver_headers import (
     GetKvConfigResponse,
     PutKvConfigHeader,
 )
-from dledger.remoting.topic_header import topic_header
 
 _QUEUES_MAX = 65_536
 

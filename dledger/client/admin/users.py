@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dledger.access.policies import Rule, make_rule
-from dledger.client.cluster.everywhere import everywhere
+from dledger.client.cluster.fan_out import everywhere
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode as Code
 from dledger.errors import NotFoundError

@@ -14,15 +14,15 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from dledger.client.cluster.refusals import Refusals
+from dledger.client.cluster.denials import Refusals
 from dledger.client.cluster.routes import RouteCache
 from dledger.codes import RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
-from dledger.lifetime import start_task
 from dledger.remoting.bodies import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.errors import response_error
 from dledger.remoting.headers import UnregisterClientHeader, to_ext
+from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 

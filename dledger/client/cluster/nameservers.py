@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from dledger.client.cluster.everywhere import everywhere
+from dledger.client.cluster.fan_out import everywhere
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import (
     ConnectFailedError,
@@ -13,7 +13,7 @@ from dledger.errors import (
     DLedgerError,
     RequestTimeoutError,
 )
-from dledger.lookup import unanswered
+from dledger.net.dns import unanswered
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.errors import response_error

@@ -15,14 +15,13 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from dledger import forks
-from dledger.client.cluster.finder import LeaderFinder
+from dledger.client.cluster.denials import Refusals
 from dledger.client.cluster.heartbeats import Heartbeats, Member
+from dledger.client.cluster.leader_discovery import LeaderFinder
 from dledger.client.cluster.nameservers import Nameservers
-from dledger.client.cluster.refusals import Refusals
+from dledger.client.cluster.replica_monitor import LeaderWatch
 from dledger.client.cluster.replies import Requests, handle_push
 from dledger.client.cluster.routes import RouteCache, TopicRoute, topic_route
-from dledger.client.cluster.watch import LeaderWatch
 from dledger.client.config import SessionConfig
 from dledger.client.retry import AT_ONCE_MAX, Step, backoff_s, judge
 from dledger.client.tasks import TaskSet
@@ -48,8 +47,8 @@ from dledger.errors import (
     RequestTimeoutError,
     RouteNotFoundError,
 )
-from dledger.lifetime import LoopEnd, shielded, start_task
-from dledger.lookup import NAMES
+from dledger.net.dns import NAMES
+from dledger.remoting.authentication import CredentialsSource
 from dledger.remoting.bodies import (
     ClusterInfo,
     ConsumerData,
@@ -60,8 +59,9 @@ from dledger.remoting.client import ClientConfig, ClientConnection, RemotingClie
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.errors import response_error
 from dledger.remoting.headers import to_ext
-from dledger.remoting.logins import CredentialsSource
 from dledger.remoting.nameserver_headers import GetRouteHeader
+from dledger.runtime import forks
+from dledger.runtime.lifecycle import LoopEnd, shielded, start_task
 from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)

@@ -9,8 +9,8 @@ from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
 from dledger.client.admin.users import Users
 from dledger.client.config import AdminConfig
-from dledger.client.sync.background import BackgroundLoop, SyncFront
-from dledger.client.sync.twins import arguments_of, blocking
+from dledger.client.sync.background_loop import BackgroundLoop, SyncFront
+from dledger.client.sync.wrappers import arguments_of, blocking
 
 
 class Admin(SyncFront[AsyncAdmin]):

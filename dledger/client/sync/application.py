@@ -12,10 +12,10 @@ from types import FrameType
 from typing import TypeVar
 
 from dledger.client.application import MOMENT_S, SIGNALS
-from dledger.client.handlers import check_handler
-from dledger.client.sync.clients import BatchHandler, Handler, PushConsumer
-from dledger.client.sync.threads import Gate
-from dledger.lifetime import Lifetime
+from dledger.client.handler_validation import check_handler
+from dledger.client.sync.primitives import Gate
+from dledger.client.sync.push_consumer import BatchHandler, Handler, PushConsumer
+from dledger.runtime.lifecycle import Lifetime
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from importlib import import_module
 from types import FrameType
 from typing import Any
 
-from dledger.daemon_thread import has_eventlet
+from dledger.runtime.daemon_thread import has_eventlet
 
 _SIGACTION_BYTES = 512  # more than `struct sigaction` has anywhere
 

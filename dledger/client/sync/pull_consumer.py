@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from dledger.client.config import PullConsumerConfig
-from dledger.client.consuming.filters import Sql
-from dledger.client.consuming.pull_consumer import AsyncPullConsumer
-from dledger.client.sync.background import SyncFront
-from dledger.client.sync.twins import arguments_of, blocking
+from dledger.client.consumer.filters import Sql
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+from dledger.client.sync.background_loop import SyncFront
+from dledger.client.sync.wrappers import arguments_of, blocking
 from dledger.errors import ClientClosedError
 from dledger.message import ReceivedMessage
 from dledger.model import MessageQueue

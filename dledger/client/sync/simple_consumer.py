@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from dledger.client.config import SimpleConsumerConfig
-from dledger.client.consuming.simple_consumer import AsyncSimpleConsumer
-from dledger.client.sync.background import SyncFront
-from dledger.client.sync.twins import arguments_of, blocking
+from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
+from dledger.client.sync.background_loop import SyncFront
+from dledger.client.sync.wrappers import arguments_of, blocking
 from dledger.errors import ClientClosedError
 from dledger.message import ReceivedMessage
 

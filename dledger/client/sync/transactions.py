@@ -6,20 +6,20 @@ from collections.abc import Callable, Sequence
 
 from dledger.client.config import ProducerConfig
 from dledger.client.hooks import SendHook
-from dledger.client.results import SendResult
-from dledger.client.sending.producer import AsyncProducer
-from dledger.client.sending.topics import Target
-from dledger.client.sending.transaction_producer import (
+from dledger.client.producer.accumulator import Target
+from dledger.client.producer.producer import AsyncProducer
+from dledger.client.producer.transactions import (
     AsyncTransactionProducer,
     TransactionResult,
     TransactionState,
 )
-from dledger.client.sync.background import BackgroundLoop, SyncFront
+from dledger.client.results import SendResult
+from dledger.client.sync.background_loop import BackgroundLoop, SyncFront
 from dledger.client.sync.producer import Producer
-from dledger.client.sync.twins import blocking
-from dledger.daemon_thread import in_thread
+from dledger.client.sync.wrappers import blocking
 from dledger.message import Message, ReceivedMessage
 from dledger.model import SendStatus
+from dledger.runtime.daemon_thread import in_thread
 from dledger.tls.config import TlsConfig
 
 LocalTransaction = Callable[[Message, SendResult], TransactionState]

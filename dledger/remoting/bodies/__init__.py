@@ -24,50 +24,7 @@ from dledger.remoting.bodies.clients import (
     encode_lock_batch,
     encode_locked_queues,
 )
-from dledger.remoting.bodies.lists import (
-    ConsumerIdList,
-    GroupList,
-    KvTable,
-    TopicList,
-    decode_consumer_ids,
-    decode_group_list,
-    decode_kv_table,
-    decode_topic_list,
-    encode_consumer_ids,
-    encode_group_list,
-    encode_kv_table,
-    encode_topic_list,
-)
-from dledger.remoting.bodies.registration import (
-    decode_register_broker,
-    encode_register_broker,
-)
-from dledger.remoting.bodies.routes import (
-    BrokerData,
-    ClusterInfo,
-    QueueData,
-    TopicRouteData,
-    decode_broker_member_group,
-    decode_cluster_info,
-    decode_topic_route,
-    encode_broker_member_group,
-    encode_cluster_info,
-    encode_topic_route,
-)
-from dledger.remoting.bodies.stats import (
-    ConsumeStats,
-    OffsetWrapper,
-    TopicOffset,
-    TopicStats,
-    decode_consume_stats,
-    decode_offset_table,
-    decode_queue_key,
-    decode_topic_stats,
-    encode_consume_stats,
-    encode_offset_table,
-    encode_topic_stats,
-)
-from dledger.remoting.bodies.tables import (
+from dledger.remoting.bodies.config_tables import (
     DataVersion,
     GroupTable,
     RegisterBrokerBody,
@@ -84,6 +41,49 @@ from dledger.remoting.bodies.tables import (
     encode_group_table,
     encode_topic_config,
     encode_topic_table,
+)
+from dledger.remoting.bodies.lists import (
+    ConsumerIdList,
+    GroupList,
+    KvTable,
+    TopicList,
+    decode_consumer_ids,
+    decode_group_list,
+    decode_kv_table,
+    decode_topic_list,
+    encode_consumer_ids,
+    encode_group_list,
+    encode_kv_table,
+    encode_topic_list,
+)
+from dledger.remoting.bodies.queue_stats import (
+    ConsumeStats,
+    OffsetWrapper,
+    TopicOffset,
+    TopicStats,
+    decode_consume_stats,
+    decode_offset_table,
+    decode_queue_key,
+    decode_topic_stats,
+    encode_consume_stats,
+    encode_offset_table,
+    encode_topic_stats,
+)
+from dledger.remoting.bodies.registration import (
+    decode_register_broker,
+    encode_register_broker,
+)
+from dledger.remoting.bodies.routes import (
+    BrokerData,
+    ClusterInfo,
+    QueueData,
+    TopicRouteData,
+    decode_broker_member_group,
+    decode_cluster_info,
+    decode_topic_route,
+    encode_broker_member_group,
+    encode_cluster_info,
+    encode_topic_route,
 )
 from dledger.remoting.lenient_json import parse_lenient_json
 

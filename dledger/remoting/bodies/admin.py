@@ -11,7 +11,7 @@ from msgspec import Struct, field
 from dledger.model import MessageQueue, QueueUnit
 from dledger.remoting.bodies.clients import ConnectionInfo, SubscriptionData
 from dledger.remoting.bodies.codec import decode_json, encode_without_nulls
-from dledger.remoting.bodies.stats import (
+from dledger.remoting.bodies.queue_stats import (
     ConsumeStats,
     decode_queue_key,
     encode_by_queue,

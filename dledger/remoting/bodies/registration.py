@@ -21,7 +21,7 @@ from dledger.codes import FRAME_BYTES_MAX
 from dledger.errors import MalformedBodyError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.codec import decode_json
-from dledger.remoting.bodies.tables import (
+from dledger.remoting.bodies.config_tables import (
     DataVersion,
     RegisterBrokerBody,
     decode_register_json,

@@ -1,0 +1,205 @@
+"""What clients notice while a cluster is moved, restarted and upgraded: a table for the documents.
+
+Each row has hosts of its own, as network namespaces: three replicas, a nameserver, two DNS servers,
+and a client that sends and consumes all the time. Needs root, takes some three minutes.
+
+.venv/bin/python benchmarks/relocation.py             # prints the table
+.venv/bin/python benchmarks/relocation.py --write     # into docs/performance.md
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+import tempfile
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from benchmarks.checkouts import unpack
+from benchmarks.moving.site import CLIENT, DNS, HOSTS, NAMESERVERS, REPLICAS, Clients, Site
+from dledger.errors import DLedgerError
+from jepsen_tests.hosts.cleanup import CleanUp
+
+ROOT = Path(__file__).resolve().parents[1]
+PAGE = ROOT / "docs" / "performance.md"
+BEGIN, END = "<!-- moves: begin -->", "<!-- moves: end -->"
+RELEASED = "67fe892"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """One thing that happens to a cluster.
+
+    Attributes:
+        title: As in the table.
+        act: Does it, and returns when the cluster is whole again.
+        by_name: Whether the replicas know each other by names.
+        released: Whether it begins with the released program.
+    """
+
+    title: str
+    act: Callable[[Site, Clients], None]
+    by_name: bool = False
+    released: bool = False
+
+
+def lose_host(site: Site, clients: Clients) -> None:
+    """The leader's host is cut off and its processes killed, at one instant."""
+    leader = site.leader()
+    _cut_off(site, leader)
+    clients.wait_more()
+
+
+def replace_host(site: Site, clients: Clients) -> None:
+    """The leader's host comes back with another address, which only its own file says."""
+    leader = site.leader()
+    _cut_off(site, leader)
+    clients.wait_more()
+    site.places[leader] = HOSTS[-1]
+    site.configure([leader])
+    site.start_replica(leader)
+    site.wait_ready(leader)
+    address = site.host(leader)
+    known = [name for name in REPLICAS if name != leader]
+    site.wait(
+        lambda: all(address in site.table(name).get("raftMembers", "") for name in known),
+        f"the others know {address}",
+    )
+
+
+def move_all(site: Site, _clients: Clients) -> None:
+    """All replicas stop, and start with other addresses."""
+    for name in REPLICAS:
+        site.stop(name)
+    for name, host in zip(REPLICAS, HOSTS[3:], strict=True):
+        site.places[name] = host
+    site.configure()
+    for name in REPLICAS:
+        site.start_replica(name)
+    for name in REPLICAS:
+        site.wait_ready(name)
+
+
+def move_nameserver(site: Site, clients: Clients) -> None:
+    """The nameserver's host is gone; its name points to a new one. Then the leader changes."""
+    old, new = NAMESERVERS
+    site.stop(f"nameserver-{old}", signal.SIGKILL)
+    clients.wait_more()
+    site.start_nameserver(new)
+    site.wait(lambda: len(site.registered(new)) == len(REPLICAS), "all have registered")
+    restart(site, site.leader())
+
+
+def restart(site: Site, *names: str) -> None:
+    """One replica after the other."""
+    for name in names or REPLICAS:
+        site.stop(name)
+        site.start_replica(name)
+        site.wait_ready(name)
+
+
+def lose_dns(site: Site, clients: Clients) -> None:
+    """The first DNS server is silent; then the leader's process dies and is started again."""
+    site.pause(DNS[0])
+    leader = site.leader()
+    site.stop(leader, signal.SIGKILL)
+    clients.wait_more()
+    site.start_replica(leader)
+    site.wait_ready(leader)
+
+
+ROWS = (
+    Row(title="the leader's host is lost", act=lose_host),
+    Row(title="… and comes back with another address", act=replace_host),
+    Row(title="all replicas are stopped and get other addresses", act=move_all),
+    Row(title="the nameserver's name moves to another host", act=move_nameserver),
+    Row(title="one replica after the other is restarted", act=lambda site, _clients: restart(site)),
+    Row(
+        title="one replica after the other is upgraded from 0.1",
+        act=lambda site, _clients: restart(site),
+        released=True,
+    ),
+    Row(
+        title="the first DNS server is silent, and the leader is killed and started again",
+        act=lose_dns,
+        by_name=True,
+    ),
+)
+
+
+def measure(row: Row, folder: Path) -> dict[str, Any]:
+    """Lets it happen to a cluster under load; returns what its clients say."""
+    with CleanUp() as clean_up:
+        site = Site(folder, clean_up, by_name=row.by_name)
+        site.configure()
+        program = unpack(RELEASED, folder / "released") if row.released else ROOT
+        for name in REPLICAS:
+            site.start_replica(name, program)
+        site.leader()
+        clients = Clients(site)
+        clients.wait_more()
+        row.act(site, clients)
+        clients.wait_more()
+        return clients.finish()
+
+
+def table(results: dict[str, dict[str, Any]]) -> str:
+    """Returns it as Markdown."""
+    lines = [
+        "| While messages are sent and consumed … | acknowledged | lost | longest pause |",
+        "|---|---|---|---|",
+    ]
+    for title, found in results.items():
+        pause = f"{found['pause_ms'] / 1000:.1f} s"
+        lines.append(f"| {title} | {found['acknowledged']:,} | {found['lost']} | {pause} |")
+    return "\n".join(lines)
+
+
+def _cut_off(site: Site, name: str) -> None:
+    host = site.places[name]
+    others = [other for other in (*HOSTS, *NAMESERVERS, CLIENT) if other != host]
+    site.network.cut([pair for other in others for pair in ((host, other), (other, host))])
+    site.stop(name, signal.SIGKILL)
+
+
+def main() -> int:
+    """Returns the exit code: 1 if a message was lost or a row did not come to its end."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--write", action="store_true", help=f"into {PAGE.relative_to(ROOT)}")
+    parser.add_argument("--only", metavar="TEXT", default="", help="rows whose title has it")
+    options = parser.parse_args()
+    results: dict[str, dict[str, Any]] = {}
+    bad = False
+    for row in ROWS:
+        if options.only not in row.title:
+            continue
+        with tempfile.TemporaryDirectory(prefix="moves-") as folder:
+            try:
+                found = measure(row, Path(folder))
+            except (DLedgerError, OSError) as error:
+                print(f"{row.title}: {error}", file=sys.stderr)
+                for log in sorted(Path(folder).glob("*.log")):
+                    print(f"--- {log.name}\n{log.read_text()[-1500:]}", file=sys.stderr)
+                bad = True
+                continue
+        print(row.title, found, flush=True)
+        bad |= bool(found["lost"] or found["failed"])
+        results[row.title] = found
+    shown = table(results)
+    print(shown)
+    if options.write and not bad and not options.only:
+        before, _, rest = PAGE.read_text().partition(BEGIN)
+        after = rest.partition(END)[2]
+        PAGE.write_text(f"{before}{BEGIN}\n{shown}\n{END}{after}")
+    return int(bad)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

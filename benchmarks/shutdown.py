@@ -1,0 +1,391 @@
+"""Ends programs at random moments and looks for what they had taken.
+
+    python benchmarks/shutdown.py --moments 1000 [--seed 1] [--side-by-side 8] [KIND ...]
+
+Each moment is a program of its own, a producer, a consumer of some kind, `dledger produce` or
+`dledger consume`, that gets SIGTERM, SIGINT twice, or has its task cancelled. A message that a
+producer took must be stored, or be said not to be; one that a consumer did not handle must come to
+the next member of its group. The table counts what is lost, what came twice, and which programs did
+not end in time. Ends with 1 if something was lost or hangs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import array
+import fcntl
+import os
+import random
+import re
+import select
+import signal
+import sys
+import tempfile
+import termios
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from benchmarks.ending.forks import Child, Nursery
+from benchmarks.ending.programs import BEGUN
+from cli.cluster import LocalCluster, free_port_base
+from cli.cluster.layout import ClusterSpec
+from dledger import Admin, Message, Producer, PullConsumer
+
+MESSAGES = 200  # that each consumer finds
+_MANY = 5000  # for a command, which does nothing with them
+_LATEST_S = 0.6  # after the start of a program, or of its work
+_AT_WORK = 0.7  # of all moments; the others come while programs start
+_START_S = 60.0
+_TWICE_S = 0.8
+_PROMISED_S = 30.0  # a send may take 10 s, handlers 10, and the machine is busy
+_SILENCE_S = 60.0  # of a second life, until what is missing is lost
+_LINE_BYTES = 10
+
+ENDS = {"SIGTERM": signal.SIGTERM, "SIGINT twice": signal.SIGINT, "cancelled": signal.SIGUSR1}
+PRODUCERS = ("Producer", "AsyncProducer")
+CONSUMERS = (
+    *("PushConsumer", "PushConsumer, ordered", "AsyncPushConsumer", "SimpleConsumer"),
+    *("AsyncSimpleConsumer", "PullConsumer", "AsyncPullConsumer", "dledger consume"),
+)
+ROWS = [
+    (kind, end)
+    for kind in (*PRODUCERS, *CONSUMERS, "dledger produce")
+    for end in ENDS
+    if end != "cancelled" or kind.startswith("Async")
+]
+
+
+@dataclass
+class Row:
+    """What became of all moments of one kind of program and one kind of end.
+
+    `at_work` counts those at which the program had begun with messages, and was not done with them.
+    """
+
+    moments: int = 0
+    at_work: int = 0
+    messages: int = 0
+    lost: int = 0
+    repeated: int = 0
+    hanging: int = 0
+    examples: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Moment:
+    """One program and its end."""
+
+    number: int
+    kind: str
+    end: str
+    at_work: bool
+    after_s: float
+    again_s: float
+
+    @property
+    def name(self) -> str:
+        """Group and bodies are called so."""
+        return f"m{self.number}"
+
+
+class Life:
+    """One program from its start to its end, with what it said."""
+
+    def __init__(self, nursery: Nursery, job: dict[str, str], stdin: int | None = None) -> None:
+        self.is_hanging = False
+        self.status: int | None = None
+        self._said = bytearray()
+        self._output, output = os.pipe()
+        self._log = tempfile.TemporaryFile()  # noqa: SIM115, it goes with this object
+        source = os.open(os.devnull, os.O_RDONLY) if stdin is None else stdin
+        self._child: Child = nursery.start(job, (source, output, self._log.fileno()))
+        os.close(output)
+        if stdin is None:
+            os.close(source)
+
+    def end(self, moment: Moment, is_at_work: Callable[[], object] | None = None) -> None:
+        """Ends it as the moment says.
+
+        Args:
+            moment: When, and how.
+            is_at_work: Tells whether it has begun; by default it has once it says something.
+        """
+        give_up = time.monotonic() + _START_S
+        while moment.at_work and time.monotonic() < give_up:
+            if self._said or (is_at_work is not None and is_at_work()):
+                break
+            self._read(time.monotonic() + 0.002)
+        self._read(time.monotonic() + moment.after_s)
+        self._child.send_signal(ENDS[moment.end])
+        if moment.end == "SIGINT twice":
+            self._read(time.monotonic() + moment.again_s)
+            self._child.send_signal(signal.SIGINT)
+        self.join()
+
+    def join(self) -> None:
+        """Waits for its end; kills it when that takes too long."""
+        if not self._read(time.monotonic() + _PROMISED_S):
+            self.is_hanging = True
+            self._child.send_signal(signal.SIGKILL)
+            self._read(time.monotonic() + 60)
+        self.status = self._child.wait()
+        os.close(self._output)
+
+    def read_until(self, wanted: set[str]) -> None:
+        """Reads until it has said all of this, or nothing for long; then ends it."""
+        size, until = -1, 0.0
+        while wanted - set(self.lines()):
+            if len(self._said) > size:
+                size, until = len(self._said), time.monotonic() + _SILENCE_S
+            elif time.monotonic() > until:
+                break
+            if self._read(time.monotonic() + 0.1):
+                break
+        self._child.send_signal(signal.SIGTERM)
+        self.join()
+
+    def lines(self) -> list[str]:
+        """Returns the whole lines that it has said."""
+        return self._said.decode().split("\n")[:-1]
+
+    def complaints(self) -> str:
+        """Returns what it said on standard error."""
+        self._log.seek(0)
+        return self._log.read().decode(errors="replace")
+
+    def _read(self, until: float) -> bool:
+        """Takes what it says until some time; returns whether it has ended."""
+        while (left := until - time.monotonic()) > 0:
+            if select.select([self._output], [], [], left)[0]:
+                data = os.read(self._output, 1 << 16)
+                if not data:
+                    return True
+                self._said += data
+        return False
+
+
+class Trial:
+    """All moments on one cluster."""
+
+    def __init__(self, nursery: Nursery, nameserver: str) -> None:
+        self._nursery = nursery
+        self._nameserver = nameserver
+        self._lock = threading.Lock()
+        self._claims: list[tuple[Moment, dict[str, str], bool]] = []
+        self.rows = {row: Row() for row in ROWS}
+
+    def prepare(self) -> None:
+        """Makes the topics, and messages for all consumers."""
+        with Admin(nameserver=self._nameserver) as admin:
+            for topic in ("taken", "given", "given-many"):
+                admin.create_topic(topic, queue_count=4)
+        with Producer(nameserver=self._nameserver) as producer:
+            for number in range(MESSAGES):
+                producer.submit(Message("given", b"%d" % number), queue=number % 4)
+            for number in range(_MANY):
+                producer.submit(Message("given-many", b"%d" % number), queue=number % 4)
+
+    def run(self, moment: Moment) -> None:
+        """Starts a program, ends it, and notes what is found at once."""
+        if moment.kind in PRODUCERS:
+            self._run_producer(moment)
+        elif moment.kind == "dledger produce":
+            self._run_command(moment)
+        else:
+            self._run_consumer(moment)
+
+    def compare(self) -> None:
+        """Looks whether what producers were told is so."""
+        with PullConsumer("looks", nameserver=self._nameserver) as consumer:
+            stored: Counter[str] = Counter()
+            for queue in consumer.queues("taken"):
+                while messages := consumer.pull(queue, count_max=1000, timeout_s=0):
+                    stored.update(message.body.decode() for message in messages)
+        for moment, told, untold in self._claims:
+            names = {number: f"{moment.name}-{number}" for number in told}
+            wrong = [
+                f"{names[number]} {outcome}"
+                for number, outcome in told.items()
+                if (outcome == "nothing" and not untold)
+                or (outcome == "stored" and not stored[names[number]])
+                or (outcome == "refused" and stored[names[number]])
+            ]
+            repeated = sum(max(0, stored[name] - 1) for name in names.values())
+            example = " ".join(wrong[:3])
+            self._note(moment, len(told), len(wrong), repeated, at_work=bool(told), example=example)
+
+    def _start(self, moment: Moment, topic: str, stdin: int | None = None) -> Life:
+        job = {
+            "kind": moment.kind,
+            "topic": topic,
+            "name": moment.name,
+            "nameserver": self._nameserver,
+        }
+        return Life(self._nursery, job, stdin)
+
+    def _run_producer(self, moment: Moment) -> None:
+        life = self._start(moment, "taken")
+        life.end(moment)
+        told = dict(line.split(" ") for line in life.lines() if line != BEGUN)
+        # After a second Ctrl-C no loop is left on which the program could hear of its messages.
+        untold = "closed with messages under way" in life.complaints()
+        with self._lock:
+            self._claims.append((moment, told, untold))
+            self.rows[moment.kind, moment.end].hanging += life.is_hanging
+
+    def _run_consumer(self, moment: Moment) -> None:
+        is_command = moment.kind == "dledger consume"
+        topic, count = ("given-many", _MANY) if is_command else ("given", MESSAGES)
+        first = self._start(moment, topic)
+        first.end(moment)
+        wanted = {str(number) for number in range(count)}
+        second = self._start(moment, topic)
+        second.read_until(wanted - set(first.lines()))
+        handled = first.lines() + second.lines()
+        lost = wanted - set(handled)
+        self._note(
+            moment,
+            count,
+            len(lost),
+            len(handled) - len(set(handled)),
+            at_work=0 < len(first.lines()) < count,
+            hanging=first.is_hanging + second.is_hanging,
+            example=f"{sorted(lost)[:3]} {first.complaints()[-300:]}" if lost else "",
+        )
+
+    def _run_command(self, moment: Moment) -> None:
+        """Fills a pipe; what the command has not taken is still in it when it has ended."""
+        with Admin(nameserver=self._nameserver) as admin:
+            admin.create_topic(moment.name, queue_count=1)
+        reading, writing = os.pipe()
+        ended = threading.Event()
+        written = 0
+
+        def write() -> None:
+            nonlocal written
+            while not ended.is_set():
+                os.write(writing, b"%09d\n" % written)
+                written += 1
+                time.sleep(0.0001)
+
+        writer = threading.Thread(target=write)
+        writer.start()
+        life = self._start(moment, moment.name, reading)
+        life.end(moment, lambda: _waiting_bytes(reading) < written * _LINE_BYTES)
+        ended.set()
+        left = 0
+        while writer.is_alive() or select.select([reading], [], [], 0)[0]:
+            if select.select([reading], [], [], 0.01)[0]:
+                left += len(os.read(reading, 1 << 20))
+        os.close(reading)
+        os.close(writing)
+        with Admin(nameserver=self._nameserver) as admin:
+            stored = sum(bounds.offset_max for bounds in admin.bounds(moment.name))
+            admin.delete_topic(moment.name)
+        taken = written - left // _LINE_BYTES
+        said = "\n".join(life.lines()) + life.complaints()
+        told = sum(
+            int(count.replace(",", ""))
+            for count in re.findall(r"(?:failed|unknown|not sent) ([\d,]+)", said)
+        )
+        self._note(
+            moment,
+            taken,
+            max(0, taken - stored - told),
+            max(0, stored - taken),
+            at_work=taken > 0,
+            hanging=life.is_hanging,
+            example=f"taken {taken} stored {stored} ended {life.status} said {said[-300:]!r}",
+        )
+
+    def _note(
+        self,
+        moment: Moment,
+        messages: int,
+        lost: int,
+        repeated: int,
+        *,
+        at_work: bool,
+        hanging: int = 0,
+        example: str = "",
+    ) -> None:
+        with self._lock:
+            row = self.rows[moment.kind, moment.end]
+            row.moments += 1
+            row.at_work += at_work
+            row.messages += messages
+            row.lost += lost
+            row.repeated += repeated
+            row.hanging += hanging
+            if lost or hanging:
+                row.examples.append(f"{moment}: {example}")
+
+
+def _waiting_bytes(pipe: int) -> int:
+    count = array.array("i", [0])
+    fcntl.ioctl(pipe, termios.FIONREAD, count)
+    return count[0]
+
+
+def moments(count: int, seed: int, kinds: list[str]) -> list[Moment]:
+    """Returns moments for each row in turn."""
+    chance = random.Random(seed)
+    rows = [row for row in ROWS if not kinds or row[0] in kinds]
+    found = []
+    for number in range(count):
+        kind, end = rows[number % len(rows)]
+        at_work = chance.random() < _AT_WORK
+        after_s, again_s = chance.uniform(0, _LATEST_S), chance.uniform(0, _TWICE_S)
+        found.append(Moment(number, kind, end, at_work, after_s, again_s))
+    return found
+
+
+def main() -> int:
+    """Runs the command line; returns the exit code."""
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("kinds", nargs="*", metavar="KIND", help="all by default")
+    parser.add_argument("--moments", type=int, default=len(ROWS))
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--side-by-side", type=int, default=8)
+    parser.add_argument("--replicas", type=int, default=1)
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        ports = free_port_base(1 + 3 * options.replicas)
+        spec = ClusterSpec(port_base=ports, replicas=options.replicas)
+        nursery = Nursery(Path(folder))
+        try:
+            with LocalCluster(Path(folder) / "data", spec) as cluster:
+                trial = Trial(nursery, cluster.nameserver)
+                trial.prepare()
+                with ThreadPoolExecutor(options.side_by_side) as pool:
+                    plan = moments(options.moments, options.seed, options.kinds)
+                    list(pool.map(trial.run, plan))
+                trial.compare()
+        finally:
+            nursery.close()
+    return report(trial.rows)
+
+
+def report(rows: dict[tuple[str, str], Row]) -> int:
+    """Prints the table; returns 1 if it shows a fault."""
+    print(f"{'':35} moments  at work  messages   lost  repeated  hanging")
+    for (kind, end), row in rows.items():
+        if row.moments:
+            seen = f"{row.moments:7}  {row.at_work:7}  {row.messages:8}"
+            counts = f"{row.lost:5}  {row.repeated:8}  {row.hanging:7}"
+            print(f"{kind + ', ' + end:35} {seen}  {counts}")
+    for row in rows.values():
+        for example in row.examples[:3]:
+            print(example)
+    return int(any(row.lost or row.hanging for row in rows.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

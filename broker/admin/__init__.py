@@ -1,0 +1,1 @@
+"""Handlers for administrative requests: users, settings and replicas."""

@@ -1,0 +1,1 @@
+"""The leader's write path: validation, deduplication and batching into Raft entries."""

@@ -1,0 +1,333 @@
+"""Backs up a group from the files of one of its replicas, which may be running.
+
+The log is copied up to its last valid record. The durable mark does not limit the copy: with
+`flush = "async"`, and after a power cut, acknowledged entries lie above it. As in recovery, the
+mark only distinguishes corruption (below it) from a torn tail (above it).
+
+New files are staged and verified before they are moved into the backup, so a failed attempt leaves
+the previous backup intact. Unchanged segments are not copied again. If retention removes a file
+during the copy, the copy starts again.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from broker.backup.manifest import NAME, Manifest, SourceFile, read_manifest, write_manifest
+from broker.config import BrokerConfig
+from dledger.errors import CorruptRecordError, StoreError
+from dledger.remoting.bodies.membership import GroupConfiguration
+from dledger.runtime.private_files import make_folder, narrow, open_private
+from store.durable_io import make_directory, sync_directory, sync_file
+from store.filesystem import OsFileSystem
+from store.log import recovery
+from store.log.commit_log import LOCK_NAME
+from store.log.config import StoreConfig
+from store.log.durable_mark import DurableMark
+from store.log.record import HEADER, HEADER_BYTES
+from store.log.segment import parse_segment_name, segment_name
+from store.state.lmdb_env import store_errors
+from store.state.snapshots import MANIFEST, SnapshotInfo, Snapshots, decode_manifest
+
+ATTEMPTS_MAX: Final = 10
+STAGING: Final = "staging"
+_STEP_BYTES: Final = 4 * 1024 * 1024
+
+Progress = Callable[[int, int], None]  # bytes copied, bytes in all
+
+
+class BackupError(StoreError):
+    """A backup cannot be taken or restored."""
+
+    definite = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class _LogCopy:
+    """A verified copy of a log. Its segments are staged, or unchanged in the backup."""
+
+    segments: dict[str, SourceFile]
+    first_index: int
+    last_index: int
+    last_term: int
+    end: int
+
+
+def take_backup(
+    config: BrokerConfig,
+    target: Path,
+    configuration: GroupConfiguration,
+    *,
+    taken_ms: int,
+    commit_index: int = 0,
+    progress: Progress | None = None,
+) -> Manifest:
+    """Copies a replica's data, or the changes since the previous backup.
+
+    Args:
+        config: The replica's settings.
+        target: The folder for this group; it may hold an earlier backup of the same replica.
+        configuration: The members of the group.
+        taken_ms: The time after which acknowledged entries may be missing.
+        commit_index: The backup must include this entry.
+        progress: Called after each segment.
+
+    Returns:
+        The manifest of the backup.
+
+    Raises:
+        BackupError: The folder holds something else, or the replica's data is damaged, incomplete
+            or keeps changing.
+        StoreError: A disk is full or fails, or another backup is writing to the folder.
+
+    Durability: synced on return. An interrupted backup can be repeated.
+    """
+    source, staging = config.data_directory, target / STAGING
+    with store_errors(target):
+        _check_target(target, config)
+        make_directory(target / "log")
+        make_directory(target / "snapshots")
+        narrow(target / name for name in ("log", "snapshots", NAME))
+        lock = OsFileSystem().lock(target / LOCK_NAME)
+    try:
+        previous = read_manifest(target)
+        snapshot, log = _stage(source, target, previous, progress)
+        if log.last_index < commit_index:
+            raise BackupError(
+                f"{source / 'log'} ends at entry {log.last_index}, before the committed entry "
+                f"{commit_index}; check that it is the data of the running replica"
+            )
+        if previous is not None and log.last_index < previous.last_index:
+            raise BackupError(
+                f"{target} holds entries up to {previous.last_index}, but {config.replica_id} "
+                f"only up to {log.last_index}: back up into another folder"
+            )
+        manifest = Manifest(
+            cluster_name=config.cluster_name,
+            broker_name=config.broker_name,
+            replica_id=config.replica_id,
+            taken_ms=taken_ms,
+            configuration=configuration,
+            first_index=log.first_index,
+            last_index=log.last_index,
+            last_term=log.last_term,
+            log_end=log.end,
+            segments=log.segments,
+        )
+        with store_errors(target):
+            _publish(target, manifest, snapshot, previous)
+        return manifest
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+        lock.release()
+
+
+def copy_file(source: Path, target: Path, size_bytes: int | None = None) -> None:
+    """Copies a file, or its first bytes, skipping runs of zeros. Durability: content is synced."""
+    left = source.stat().st_size if size_bytes is None else size_bytes
+    with source.open("rb") as old, open_private(target, "wb") as new:
+        while left and (data := old.read(min(left, _STEP_BYTES))):
+            if data == bytes(len(data)):  # usually the preallocated end of the active segment
+                new.seek(len(data), os.SEEK_CUR)
+            else:
+                new.write(data)
+            left -= len(data)
+        new.truncate()
+        new.flush()
+        sync_file(new.fileno())
+
+
+def copy_snapshot(source: Path, target: Path) -> None:
+    """Copies a snapshot's directory. Durability: synced on return, including its name."""
+    make_directory(target)
+    for path in source.iterdir():
+        copy_file(path, target / path.name)
+    sync_directory(target)
+
+
+def _check_target(target: Path, config: BrokerConfig) -> None:
+    known = read_manifest(target)
+    if known is None:
+        if target.exists() and any(target.iterdir()) and not (target / "log").is_dir():
+            raise BackupError(f"{target} contains something other than a backup")
+    elif (known.broker_name, known.replica_id) != (config.broker_name, config.replica_id):
+        raise BackupError(
+            f"{target} is a backup of {known.replica_id}, not of {config.replica_id}: take it from "
+            "the same replica, or into another folder"
+        )
+
+
+def _stage(
+    source: Path, target: Path, previous: Manifest | None, progress: Progress | None
+) -> tuple[SnapshotInfo | None, _LogCopy]:
+    """Stages a snapshot and a log from which the state can be rebuilt."""
+    staging = target / STAGING
+    for _ in range(ATTEMPTS_MAX):
+        try:
+            shutil.rmtree(staging, ignore_errors=True)
+            make_folder(staging / "log", exist_ok=False)
+            make_folder(staging / "snapshots", exist_ok=False)
+            newest = _newest_snapshot(source)
+            snapshot = None if newest is None else _stage_snapshot(newest, target)
+            log = _stage_log(source / "log", target, previous, progress)
+            if snapshot is not None and log.first_index <= snapshot.applied_index <= log.last_index:
+                return snapshot, log
+            if log.first_index == 1:
+                return None, log
+            if _newest_snapshot(source) == newest:
+                raise BackupError(
+                    f"{source} has no intact snapshot within its log (entries {log.first_index} "
+                    f"to {log.last_index}); back up another replica"
+                )
+        except FileNotFoundError as error:  # removed by retention, or by a newer snapshot
+            if not (source / "log").is_dir():
+                raise BackupError(f"{source} holds no replica's data") from error
+        except CorruptRecordError as error:
+            raise BackupError(
+                f"{source / 'log'} or its copy is damaged at offset {error.physical_offset}: "
+                f"{error.reason.value}; try again, or back up another replica"
+            ) from error
+        except OSError as error:
+            raise BackupError(f"cannot copy {source} to {target}: {error}") from error
+    raise BackupError(
+        f"{source} kept changing while it was copied; try again when there is less load"
+    )
+
+
+def _newest_snapshot(source: Path) -> Path | None:
+    return max((path for path in source.glob("snapshots/*") if path.name.isdigit()), default=None)
+
+
+def _stage_snapshot(source: Path, target: Path) -> SnapshotInfo | None:
+    """Stages a snapshot unless the backup has an intact copy. Returns None if it is damaged."""
+    if source.is_dir() and not (source / MANIFEST).exists():
+        return None
+    manifest = (source / MANIFEST).read_bytes()
+    info = decode_manifest(manifest)
+    if info is None:
+        return None
+    held = target / "snapshots" / source.name / MANIFEST
+    is_held = held.exists() and held.read_bytes() == manifest
+    if is_held and Snapshots(target / "snapshots").verify(info.applied_index):
+        return info
+    staged = target / STAGING / "snapshots"
+    copy_snapshot(source, staged / source.name)
+    return info if Snapshots(staged).verify(info.applied_index) else None
+
+
+def _stage_log(
+    source: Path, target: Path, previous: Manifest | None, progress: Progress | None
+) -> _LogCopy:
+    """Stages and verifies all segments from the first changed one on."""
+    staged = target / STAGING / "log"
+    # The mark is read first, so that everything below it is in the files listed next.
+    mark = DurableMark.peek(OsFileSystem(), source)
+    bases = sorted(
+        base for name in os.listdir(source) if (base := parse_segment_name(name)) is not None
+    )
+    before = {} if previous is None else previous.segments
+    files: dict[str, SourceFile] = {}
+    unchanged: list[Path] = []
+    wanted: list[tuple[str, int]] = []
+    for base, following in zip(bases, [*bases[1:], None], strict=False):
+        name = segment_name(base)
+        status = (source / name).stat()
+        files[name] = SourceFile(status.st_size, status.st_mtime_ns)
+        size = status.st_size if following is None else following - base
+        held = target / "log" / name
+        is_sealed = following is not None and following < (mark or 0)
+        is_held = before.get(name) == files[name] and held.exists() and held.stat().st_size == size
+        if is_sealed and is_held and not wanted:
+            unchanged.append(held)
+        else:
+            wanted.append((name, size))
+    total, done = sum(size for _, size in wanted), 0
+    for name, size in wanted:
+        copy_file(source / name, staged / name, size)
+        done += size
+        if progress is not None:
+            progress(done, total)
+    if mark is not None and bases:
+        mark = max(mark, bases[0])  # retention may have passed it since it was read
+    found = _verify_and_trim(staged, mark)
+    paths = unchanged + [segment.path for segment in found.segments]
+    return _LogCopy(
+        segments={path.name: files[path.name] for path in paths},
+        first_index=_first_index(paths[0]) if paths else 1,
+        last_index=found.last_index,
+        last_term=found.last_term,
+        end=found.segments[-1].end if found.segments else 0,
+    )
+
+
+def _verify_and_trim(log: Path, mark: int | None) -> recovery.Examination:
+    """Checks every record and cuts the files after the last valid one.
+
+    Raises:
+        CorruptRecordError: The log is damaged below the mark.
+    """
+    found = recovery.Examination()
+    try:
+        recovery.examine(OsFileSystem(), log, StoreConfig(), mark, into=found, everything=True)
+    finally:
+        for segment in found.segments + found.dropped:
+            segment.close()
+    if found.segments and not found.segments[-1].count:
+        found.dropped.append(found.segments.pop())
+    for segment in found.dropped:
+        segment.path.unlink()
+    if found.segments:
+        with found.segments[-1].path.open("rb+") as file:
+            file.truncate(found.segments[-1].length)
+            sync_file(file.fileno())
+    return found
+
+
+def _first_index(segment: Path) -> int:
+    with segment.open("rb") as file:
+        return int(HEADER.unpack(file.read(HEADER_BYTES))[5])
+
+
+def _publish(
+    target: Path, manifest: Manifest, snapshot: SnapshotInfo | None, previous: Manifest | None
+) -> None:
+    """Moves the staged files into the backup, writes the manifest, and removes obsolete files."""
+    snapshots = Snapshots(target / "snapshots")
+    if previous is None or not _continues(target, manifest, previous):
+        # The old manifest and snapshots may describe a different history.
+        (target / NAME).unlink(missing_ok=True)
+        sync_directory(target)
+        snapshots.keep_only(lambda info: info == snapshot)
+    for kind in ("log", "snapshots"):
+        for path in (target / STAGING / kind).iterdir():
+            if path.is_dir():
+                shutil.rmtree(target / kind / path.name, ignore_errors=True)
+            path.replace(target / kind / path.name)
+        sync_directory(target / kind)
+    write_manifest(target, manifest)
+    snapshots.keep_only(
+        lambda info: manifest.first_index <= info.applied_index <= manifest.last_index
+    )
+    for path in (target / "log").iterdir():
+        if path.name not in manifest.segments:
+            path.unlink()
+
+
+def _continues(target: Path, manifest: Manifest, previous: Manifest) -> bool:
+    """Returns whether the new log contains the newest segment of the previous backup."""
+    name = max(previous.segments, default=None)
+    if name is None or name not in manifest.segments or not (target / "log" / name).exists():
+        return False
+    staged = target / STAGING / "log" / name
+    if not staged.exists():
+        return True  # unchanged
+    with (target / "log" / name).open("rb") as old, staged.open("rb") as new:
+        while data := old.read(_STEP_BYTES):
+            if new.read(len(data)) != data:
+                return False
+    return True

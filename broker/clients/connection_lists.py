@@ -1,0 +1,96 @@
+"""Who is connected, for people and admin tools: 203 and 204."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from broker.access.permissions import GET, SEE, on_cluster, on_group
+from broker.clients.heartbeats import ConsumerNotOnlineError, NobodyOnlineError, connections_of
+from broker.clients.remote_consumers import OtherReplicas
+from broker.context import BrokerContext
+from broker.handler_registry import Place, answers
+from broker.runtime.client_registry import ClientRegistry
+from dledger.codes import RequestCode as Code
+from dledger.remoting.bodies import (
+    ConnectionList,
+    SubscriptionData,
+    decode_connection_list,
+    encode_connection_list,
+)
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import GetConsumerConnectionsHeader, GetProducerConnectionsHeader
+from dledger.remoting.server import Connection
+
+OTHERS_S = 1.0
+
+
+class ListsContext(BrokerContext, Protocol):
+    """What is used here of the broker."""
+
+    clients: ClientRegistry
+
+
+class ConnectionLists:
+    """Lists the members of a group, wherever in this broker group they are connected."""
+
+    def __init__(self, context: ListsContext, others: OtherReplicas) -> None:
+        self._context = context
+        self._others = others
+
+    @answers(Code.GET_CONSUMER_CONNECTION_LIST, at=Place.HERE, needs=[on_group(SEE)])
+    async def consumers(self, connection: Connection, command: Command) -> None:
+        """203: the consumers of a group, and what they subscribe to.
+
+        Raises:
+            ConsumerNotOnlineError: There are none.
+        """
+        name = command.header(GetConsumerConnectionsHeader).consumer_group
+        found = await self._joined(self._own_consumers(name), command)
+        if not found.connections:
+            raise ConsumerNotOnlineError(f"the consumer group[{name}] not online")
+        connection.reply(command, body=encode_connection_list(found))
+
+    @answers(Code.GET_PRODUCER_CONNECTION_LIST, at=Place.HERE, needs=[on_cluster(GET)])
+    async def producers(self, connection: Connection, command: Command) -> None:
+        """204: the producers of a group.
+
+        Raises:
+            NobodyOnlineError: There are none.
+        """
+        name = command.header(GetProducerConnectionsHeader).producer_group
+        own = ConnectionList(
+            connections=connections_of(self._context.clients.producer_members(name))
+        )
+        found = await self._joined(own, command)
+        if not found.connections:
+            raise NobodyOnlineError(f"the producer group[{name}] not exist or not online")
+        connection.reply(command, body=encode_connection_list(found))
+
+    def _own_consumers(self, name: str) -> ConnectionList:
+        group = self._context.clients.consumer_group(name)
+        if group is None:
+            return ConnectionList()
+        return ConnectionList(
+            connections=connections_of(self._context.clients.consumer_members(name)),
+            subscriptions={
+                topic: wanted
+                for topic, wanted in sorted(group.subscriptions.items())
+                if isinstance(wanted, SubscriptionData)
+            },
+            consume_type=group.consume_type,
+            message_model=group.message_model,
+            consume_from=group.consume_from,
+        )
+
+    async def _joined(self, own: ConnectionList, command: Command) -> ConnectionList:
+        """Returns these members and those that only other replicas know."""
+        found = own
+        for answer in await self._others.all(command, OTHERS_S):
+            other = decode_connection_list(answer.body)
+            if not found.connections:
+                found = other
+                continue
+            known = {member.client_id for member in found.connections}
+            found.connections += [m for m in other.connections if m.client_id not in known]
+            found.subscriptions = {**other.subscriptions, **found.subscriptions}
+        return found

@@ -1,0 +1,439 @@
+"""Heartbeats and group membership: 34, 35, 38, 40, 46, and the connection lists 203 and 204.
+
+Heartbeats are handled where they arrive: clients send them to every replica. Only the serving
+leader tells the members of a group about changes (40) and answers who they are (38), so that all
+of them divide the queues by the same list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Protocol
+
+from broker import names
+from broker.access.authorizer import Guard
+from broker.access.permissions import (
+    ANYBODY,
+    CONSUMERS_IN_BODY,
+    SEE,
+    SUBSCRIPTION_IN_BODY,
+    on_group,
+)
+from broker.context import BrokerContext
+from broker.filters.sql import compile_sql
+from broker.filters.tags import check_subscription_size, is_sql
+from broker.forwarding import language_of
+from broker.handler_registry import Place, answers
+from broker.runtime.client_registry import (
+    GUARD,
+    REFUSE,
+    WARN,
+    ClientIdentity,
+    ClientRegistry,
+    SubscriptionDiffersError,
+    latest,
+)
+from broker.topics.catalog import Catalog
+from dledger.codes import LANGUAGE, RequestCode, ResponseCode
+from dledger.codes import RequestCode as Code
+from dledger.errors import (
+    FlowControlError,
+    InvalidParameterError,
+    RequestError,
+)
+from dledger.message import validate_group
+from dledger.model import GroupConfig
+from dledger.remoting.bodies import (
+    ConnectionInfo,
+    ConsumerData,
+    HeartbeatData,
+    SubscriptionData,
+    decode_heartbeat,
+    encode_consumer_ids,
+    parse_lenient_json,
+)
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import (
+    GetConsumerListHeader,
+    UnregisterClientHeader,
+)
+from dledger.remoting.server import Connection
+from store.state.feature_tables import LOCKS
+from store.state.keys import group_prefix
+
+GROUPS_PER_HEARTBEAT_MAX = 1024
+CLIENT_ID_LENGTH_MAX = 512
+# What a heartbeat says is kept in memory as long as the client is there.
+HEARTBEAT_BYTES_MAX = 1024 * 1024
+# Joins and leaves within this time are told together.
+NOTIFY_DELAY_S = 0.02
+# Go and Java before 5.1.3 wait for the answer to a pull for 30 s, also when its connection is gone.
+# Nothing but a new pull helps them, and they pull anew only what they have given back: with an
+# empty list, an error or no answer at all they keep their queues, and wait. A member that does not
+# find itself among the members gives its queues back; when it does again, it takes them anew. So,
+# when a leader has died, such clients are shown a list without members for this long. It costs what
+# any rebalance costs: what a member works on comes again.
+RELEASE_S = 0.5
+# A member asks the leader of any of its broker groups, and the others know of nothing: again, then.
+RELEASE_REMINDERS = 3
+_NOBODY = "nobody"
+# 5.1.3, as its requests say it: the first that gives up what waits on a connection that is gone.
+_JAVA_GIVES_UP = 439
+
+
+class ClientsContext(BrokerContext, Protocol):
+    """What is used here of the broker."""
+
+    clients: ClientRegistry
+    guard: Guard | None
+
+
+class NobodyOnlineError(RequestError):
+    """No member of the group is connected."""
+
+    response_code = ResponseCode.SYSTEM_ERROR
+
+
+class ConsumerNotOnlineError(RequestError):
+    """No consumer of the group is connected."""
+
+    response_code = ResponseCode.CONSUMER_NOT_ONLINE
+
+
+class ClientProcessor:
+    """Keeps the registry of clients up to date and tells members about changes."""
+
+    def __init__(self, context: ClientsContext, catalog: Catalog) -> None:
+        self._context = context
+        self._catalog = catalog
+        self._connections: dict[int, Connection] = {}
+        self._fingerprints: dict[int, int] = {}
+        self._changed: set[str] = set()
+        self._asked = 0
+        self._leader_before = ""
+        self._released: set[str] = set()
+        self._reminder: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    @answers(Code.HEART_BEAT, at=Place.HERE, needs=[CONSUMERS_IN_BODY])
+    def heartbeat(self, connection: Connection, command: Command) -> None:
+        """34: registers the client in its groups.
+
+        Raises:
+            DLedgerError: A name or number breaks a rule, or a limit is reached.
+        """
+        if len(command.body) > HEARTBEAT_BYTES_MAX:
+            raise InvalidParameterError(
+                f"heartbeat of {len(command.body)} bytes exceeds {HEARTBEAT_BYTES_MAX}"
+            )
+        heartbeat = decode_heartbeat(command.body)
+        identity = ClientIdentity(
+            connection_id=connection.id,
+            client_id=heartbeat.client_id,
+            address=f"{connection.peer_host}:{connection.peer_port}",
+            language=str(command.language),
+            version=command.version,
+        )
+        if self._context.guard is not None:
+            self._context.guard.joined(connection, command)
+        self.enrol(connection, identity, heartbeat)
+        known = self._fingerprints.get(connection.id)
+        if not heartbeat.without_subscriptions:
+            self._fingerprints[connection.id] = heartbeat.fingerprint
+        changed = heartbeat.fingerprint == 0 or known != heartbeat.fingerprint
+        ext = {
+            "IS_SUPPORT_HEART_BEAT_V2": "true",
+            "IS_SUB_CHANGE": "true" if changed else "false",
+        }
+        connection.reply(command, 0, ext)
+
+    def enrol(
+        self, connection: Connection, identity: ClientIdentity, heartbeat: HeartbeatData
+    ) -> None:
+        """Takes a client into its groups, or notes that it is still there.
+
+        Raises:
+            DLedgerError: A name or number breaks a rule, a limit is reached, or a group refuses
+                what the client subscribes to.
+        """
+        _check_heartbeat(heartbeat)
+        self._connections[connection.id] = connection
+        now_ms = self._now_ms()
+        clients = self._context.clients
+        for group in heartbeat.producers:
+            clients.register_producer(identity, group, now_ms)
+        refusal: SubscriptionDiffersError | None = None
+        for consumer in heartbeat.consumers:
+            try:
+                self._register_consumer(identity, consumer, heartbeat, now_ms)
+            except SubscriptionDiffersError as error:
+                # The client's other groups are none the worse for it.
+                refusal = error
+        if refusal is not None:
+            raise refusal
+
+    @answers(Code.UNREGISTER_CLIENT, at=Place.HERE, needs=[ANYBODY])
+    def unregister(self, connection: Connection, command: Command) -> None:
+        """35: a client leaves a group."""
+        header = command.header(UnregisterClientHeader)
+        changed = self._context.clients.unregister(
+            connection.id,
+            header.client_id,
+            producer_group=header.producer_group or None,
+            consumer_group=header.consumer_group or None,
+        )
+        if changed:
+            self._notify_later(header.consumer_group)
+        connection.reply(command)
+
+    @answers(Code.GET_CONSUMER_LIST_BY_GROUP, at=Place.LEADER, needs=[on_group(SEE)])
+    def consumer_list(self, connection: Connection, command: Command) -> None:
+        """38: the client ids of a group's consumers, or of those of one topic. Serving leader only.
+
+        Raises:
+            NobodyOnlineError: The group has no consumers.
+        """
+        header = command.header(GetConsumerListHeader)
+        ids = self._context.clients.client_ids(header.consumer_group, header.topic)
+        if header.consumer_group in self._released and _waits_in_vain(command):
+            ids = [_NOBODY]
+        if not ids:
+            raise NobodyOnlineError(f"no consumer for this group, {header.consumer_group}")
+        connection.reply(command, body=encode_consumer_ids(ids))
+
+    @answers(Code.CHECK_CLIENT_CONFIG, at=Place.HERE, needs=[SUBSCRIPTION_IN_BODY])
+    def check_config(self, connection: Connection, command: Command) -> None:
+        """46: whether the broker can serve a subscription.
+
+        Clients of others are not asked to agree with their group: they ask before they join it.
+
+        Raises:
+            SubscriptionDiffersError: Earlier members filter the topic in another way.
+            FilterNotSupportedError: Its filter language is neither TAG nor SQL92.
+            SubscriptionParseError: Its SQL condition makes no sense.
+        """
+        body = parse_lenient_json(command.body) if command.body else None
+        wanted = body.get("subscriptionData") if isinstance(body, dict) else None
+        if isinstance(wanted, dict) and is_sql(str(wanted.get("expressionType") or "")):
+            compile_sql(str(wanted.get("subString") or ""))
+        if isinstance(body, dict) and isinstance(wanted, dict) and command.language == LANGUAGE:
+            self._check_agrees(
+                str(body.get("group") or ""), str(body.get("clientId") or ""), wanted
+            )
+        connection.reply(command)
+
+    def connection(self, number: int) -> Connection | None:
+        """Returns a client's connection by its number."""
+        return self._connections.get(number)
+
+    def connection_of_producer(self, client_id: str) -> Connection | None:
+        """Returns the connection over which a producer says that it is here."""
+        number = self._context.clients.producer_connection_id(client_id)
+        return None if number is None else self._connections.get(number)
+
+    def ask_producer(
+        self, group: str, code: RequestCode, ext: Mapping[str, object], body: bytes, opener: str
+    ) -> bool:
+        """Asks a live producer of a group about a transaction, another one each time.
+
+        Only one whose user may end it: `opener` has opened it, in the topic that `ext` names.
+
+        Returns:
+            Whether there was one.
+        """
+        members = latest(self._context.clients.producer_members(group))
+        guard, topic = self._context.guard, str(ext.get("topic", ""))
+        self._asked += 1
+        for number in range(len(members)):
+            member = members[(self._asked + number) % len(members)]
+            connection = self._connections.get(member.connection_id)
+            if connection is None or connection.is_closing:
+                continue
+            if guard is None or guard.may_end(connection, topic, opener):
+                connection.send_oneway(code, ext, body)
+                return True
+        return False
+
+    # --- events -----------------------------------------------------------------------------
+
+    def connection_lost(self, connection: Connection) -> None:
+        """Takes a connection out of all groups."""
+        self._connections.pop(connection.id, None)
+        self._fingerprints.pop(connection.id, None)
+        for group in self._context.clients.connection_lost(connection.id):
+            self._notify_later(group)
+
+    def expire(self) -> None:
+        """Takes out clients that have been silent for too long."""
+        for group in self._context.clients.expire(self._now_ms()):
+            self._notify_later(group)
+
+    # --- RaftListener -----------------------------------------------------------------------
+
+    def on_serving(self, term: int) -> None:
+        """Does nothing: the broker calls `notify_all` when it is ready for it."""
+
+    def on_stopped_serving(self) -> None:
+        """Does nothing: what is due is left out when this replica does not serve."""
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Remembers who led before this replica."""
+        if leader_id is not None and leader_id != self._context.config.replica_id:
+            self._leader_before = leader_id
+
+    # --- changes of members -----------------------------------------------------------------
+
+    def notify_all(self) -> None:
+        """Lets the members of all groups look at one another anew, under a new leader.
+
+        Who joined or left while there was none has not been told to anybody.
+        """
+        groups = self._context.clients.consumer_groups()
+        before = self._context.raft.peer_progress().get(self._leader_before)
+        if before is not None and not before["connected"]:
+            # The leader before us is gone, and with it the pulls that were parked there.
+            self._released = {group for group in groups if not self._is_ordered(group)}
+            self._remind(RELEASE_REMINDERS)
+        for group in groups:
+            self._notify_later(group)
+
+    def shares_changed(self, group: str) -> None:
+        """Lets the members of a group ask for their queues again."""
+        self._notify_later(group)
+
+    def close(self) -> None:
+        """Stops telling anybody anything."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._reminder is not None:
+            self._reminder.cancel()
+            self._reminder = None
+
+    # --- inside -----------------------------------------------------------------------------
+
+    def _is_ordered(self, group: str) -> bool:
+        # Members that hold locks give them back only some time after they gave their queues back.
+        prefix = group_prefix(group.encode())
+        return any(True for _ in self._context.store.rows.scan(LOCKS, prefix, limit=1))
+
+    def _check_agrees(self, group: str, client_id: str, wanted: dict[str, object]) -> None:
+        config = self._context.store.group(group)
+        if config is None or config.attributes.get(GUARD) != WARN:
+            subscription = SubscriptionData(
+                topic=str(wanted.get("topic") or ""),
+                expression=str(wanted.get("subString") or ""),
+                expression_type=str(wanted.get("expressionType") or ""),
+            )
+            self._context.clients.check_agrees(group, client_id, subscription)
+
+    def _remind(self, left: int) -> None:
+        self._reminder = None
+        for group in sorted(self._released):
+            self._notify_later(group)
+        if left == 0:
+            self._released = set()
+        elif self._released:
+            loop = asyncio.get_running_loop()
+            pause_s = RELEASE_S / RELEASE_REMINDERS
+            self._reminder = loop.call_later(pause_s, self._remind, left - 1)
+
+    def _register_consumer(
+        self,
+        identity: ClientIdentity,
+        consumer: ConsumerData,
+        heartbeat: HeartbeatData,
+        now_ms: int,
+    ) -> None:
+        if not self._prepare_group(consumer):
+            return
+        config = self._context.store.group(consumer.group)
+        changed = self._context.clients.register_consumer(
+            identity,
+            consumer.group,
+            kind=(consumer.consume_type, consumer.message_model, consumer.consume_from),
+            subscriptions=None if heartbeat.without_subscriptions else consumer.subscriptions,
+            now_ms=now_ms,
+            refuse_different=config is not None and config.attributes.get(GUARD) == REFUSE,
+        )
+        if changed:
+            self._notify_later(consumer.group)
+
+    def _prepare_group(self, consumer: ConsumerData) -> bool:
+        """Sees to it that the group and its retry topic exist; False if it may not exist."""
+        store = self._context.store
+        group = store.group(consumer.group)
+        if group is None:
+            if not self._catalog.may_create_group(consumer.group):
+                return False
+            self._catalog.ensure_group_soon(consumer.group)
+            group = GroupConfig(name=consumer.group)
+        if group.retry_queue_count > 0 and store.topic(names.retry_topic(group.name)) is None:
+            self._catalog.ensure_topic_soon(
+                names.retry_topic_config(group.name, group.retry_queue_count)
+            )
+        return True
+
+    def _notify_later(self, group: str) -> None:
+        if not self._context.raft.is_serving:
+            return
+        config = self._context.store.group(group)
+        if config is not None and not config.notify_consumer_ids_changed_enable:
+            return
+        self._changed.add(group)
+        if self._timer is None:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(NOTIFY_DELAY_S, self._notify)
+
+    def _notify(self) -> None:
+        self._timer = None
+        changed, self._changed = self._changed, set()
+        for group in sorted(changed):
+            for connection_id in self._context.clients.connection_ids(group):
+                connection = self._connections.get(connection_id)
+                if connection is not None and not connection.is_closing:
+                    code = RequestCode.NOTIFY_CONSUMER_IDS_CHANGED
+                    connection.send_oneway(code, {"consumerGroup": group})
+
+    def _now_ms(self) -> int:
+        return int(self._context.clock.monotonic() * 1000)
+
+
+def _waits_in_vain(command: Command) -> bool:
+    """Whether the asking client waits for answers on a connection that is gone."""
+    language = language_of(command)
+    gives_up = language == "JAVA" and command.version >= _JAVA_GIVES_UP
+    return language != LANGUAGE and not gives_up
+
+
+def _check_heartbeat(heartbeat: HeartbeatData) -> None:
+    if not 0 < len(heartbeat.client_id) <= CLIENT_ID_LENGTH_MAX:
+        raise InvalidParameterError(f"clientID must have 1 to {CLIENT_ID_LENGTH_MAX} characters")
+    if len(heartbeat.producers) + len(heartbeat.consumers) > GROUPS_PER_HEARTBEAT_MAX:
+        raise FlowControlError(f"a client may be in {GROUPS_PER_HEARTBEAT_MAX} groups at most")
+    for group in heartbeat.producers:
+        validate_group(group)
+    for consumer in heartbeat.consumers:
+        validate_group(consumer.group)
+        for subscription in consumer.subscriptions:
+            _check_subscription(subscription)
+
+
+def _check_subscription(subscription: SubscriptionData) -> None:
+    tag_count = max(len(subscription.tags), len(subscription.codes))
+    check_subscription_size(subscription.topic, tag_count)
+    check_subscription_size(subscription.topic, subscription.expression.count("||"))
+
+
+def connections_of(members: list[ClientIdentity]) -> list[ConnectionInfo]:
+    """Returns members as admin tools read them: each once, by its newest connection."""
+    return [
+        ConnectionInfo(
+            client_id=member.client_id,
+            client_address=member.address,
+            language=member.language,
+            version=member.version,
+        )
+        for member in latest(members)
+    ]

@@ -1,0 +1,64 @@
+"""Members that are connected to another replica of the group.
+
+RocketMQ's remoting clients keep a connection to every replica, its 5.x clients to one. Whoever asks
+about a group, or wants to reach a member, asks one replica, which asks the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from broker.access.authorizer import on_behalf_of
+from broker.context import BrokerContext
+from dledger.codes import EXT_FORWARDED, ResponseCode
+from dledger.errors import DLedgerError
+from dledger.remoting.client import RemotingClient
+from dledger.remoting.commands import Command
+
+
+class OtherReplicas:
+    """Puts a client's question to the other replicas."""
+
+    def __init__(self, context: BrokerContext, remoting: RemotingClient) -> None:
+        self._context = context
+        self._remoting = remoting
+
+    async def first(self, command: Command, timeout_s: float) -> Command | None:
+        """Returns the first answer that is a success, None without one."""
+        asked = self._ask(command, timeout_s)
+        try:
+            for answered in asyncio.as_completed(asked):
+                answer = await answered
+                if answer is not None:
+                    return answer
+            return None
+        finally:
+            for each in asked:
+                each.cancel()
+
+    async def all(self, command: Command, timeout_s: float) -> list[Command]:
+        """Returns every answer that is a success."""
+        answers = await asyncio.gather(*self._ask(command, timeout_s))
+        return [answer for answer in answers if answer is not None]
+
+    def _ask(self, command: Command, timeout_s: float) -> list[asyncio.Task[Command | None]]:
+        if command.ext.get(EXT_FORWARDED):
+            return []  # another replica asks us all
+        fields: dict[str, object] = {**command.ext, EXT_FORWARDED: "1", **on_behalf_of(command)}
+
+        async def ask(address: str) -> Command | None:
+            try:
+                answer = await self._remoting.request(
+                    address, command.code, fields, command.body, timeout_s
+                )
+            except DLedgerError:
+                return None  # it is not there, and neither are its clients
+            return answer if answer.code == ResponseCode.SUCCESS else None
+
+        own = self._context.config.replica_id
+        members = self._context.raft.configuration.members
+        return [
+            asyncio.create_task(ask(member.address), name=f"ask-{member.id}")
+            for member in members
+            if member.id != own
+        ]

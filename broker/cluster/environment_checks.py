@@ -1,0 +1,155 @@
+"""What is wrong around a replica although it runs, said in the log with what helps."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import Protocol
+
+from broker.cluster.local_addresses import is_hidden
+from broker.cluster.peer_status import PeerQuestions
+from broker.config import BrokerConfig, changed_settled, parse_address
+from broker.interfaces import RaftView
+from dledger.access.credentials import read_credentials
+from dledger.clock import Clock, SystemClock
+from dledger.remoting.client import RemotingClient
+from dledger.tls.expiry import ExpiryWatch
+
+logger = logging.getLogger(__name__)
+
+CLOCKS_APART_MAX_MS = 500.0
+FIRST_LOOK_S, LOOK_S = 5.0, 60.0
+
+
+class ClockQuestions(Protocol):
+    """Asks other replicas for their time; `PeerQuestions` does."""
+
+    async def clock_ahead(self, replica_id: str, clock: Clock) -> tuple[float, float] | None:
+        """Returns how far a replica's clock is ahead, and how well that is known, in ms."""
+        ...
+
+
+async def watch_surroundings(
+    config: BrokerConfig,
+    raft: RaftView,
+    clock: Clock | None = None,
+    clocks_ahead_s: dict[str, float] | None = None,
+    expiry: ExpiryWatch | None = None,
+) -> None:
+    """Looks at the addresses once, and again and again at certificates and, leading, at clocks.
+
+    Args:
+        config: Of this replica.
+        raft: Its part in the group.
+        clock: This replica's.
+        clocks_ahead_s: Gets how far others are ahead, by replica.
+        expiry: Looks at the certificates, which may serve the Raft port only.
+    """
+    warn_doubtful(config)
+    await asyncio.to_thread(warn_hidden, config)
+    own = config.access.credentials
+    client = RemotingClient(
+        tls=config.tls.for_dialing(),
+        plain_too=config.tls.mode != "enforcing",
+        credentials=None if own is None else partial(read_credentials, own),
+    )
+
+    def address_of(replica_id: str | None) -> str | None:
+        member = raft.configuration.member(replica_id)
+        return None if member is None else member.address
+
+    questions = PeerQuestions(client, address_of)
+    clocks = ClockWatch(questions, clock or SystemClock(), clocks_ahead_s)
+    pause_s = FIRST_LOOK_S
+    try:
+        while True:
+            await asyncio.sleep(pause_s)
+            pause_s = LOOK_S
+            if expiry is not None:
+                expiry.look()
+            if raft.is_serving:
+                others = {member.id for member in raft.configuration.members}
+                await clocks.look(sorted(others - {config.replica_id}))
+            else:
+                await clocks.look([])
+    finally:
+        await client.close()
+
+
+def warn_doubtful(config: BrokerConfig) -> None:
+    """Warns of settings that work, but hardly as they were meant."""
+    if not config.data_directory.is_absolute():
+        logger.warning(
+            "data_directory = %s is relative, and means %s here: write the full path, or a "
+            "start from another folder begins without data",
+            config.data_directory,
+            config.data_directory.absolute(),
+        )
+    if not config.nameservers:
+        logger.warning("nameservers is empty: clients do not find this replica")
+    if len(config.replicas) == 2:
+        logger.warning("a group of two replicas stops when one is lost: use three")
+    if settled := changed_settled(config):
+        logger.warning("leave these settings out, their defaults fit: %s", ", ".join(settled))
+
+
+def warn_hidden(config: BrokerConfig) -> None:
+    """Warns if others are told an address on which this replica does not listen."""
+    listening = config.listen_host
+    host = config.advertised_address(config.port)[0]
+    if is_hidden(listening, host):
+        logger.warning(
+            "clients are told the address %s, but this replica listens on %s: unless a port "
+            'mapping connects the two, set listen_host = "%s"',
+            host,
+            listening,
+            host,
+        )
+    raft_host = parse_address(config.replica.raft_address)[0]
+    if len(config.replicas) > 1 and is_hidden(listening, raft_host):
+        logger.warning(
+            "the other replicas connect to %s, but this one listens on %s: unless a port "
+            'mapping connects the two, set listen_host = "%s"',
+            raft_host,
+            listening,
+            raft_host,
+        )
+
+
+class ClockWatch:
+    """Warns of clocks that differ, once until they agree again."""
+
+    def __init__(
+        self,
+        questions: ClockQuestions,
+        clock: Clock,
+        ahead_s: dict[str, float] | None = None,
+    ) -> None:
+        self._ahead_s = {} if ahead_s is None else ahead_s
+        self._questions = questions
+        self._clock = clock
+        self._warned: set[str] = set()
+
+    async def look(self, replica_ids: list[str]) -> None:
+        """Asks replicas for their time."""
+        for gone in self._ahead_s.keys() - set(replica_ids):
+            del self._ahead_s[gone]
+        for replica_id in replica_ids:
+            found = await self._questions.clock_ahead(replica_id, self._clock)
+            if found is None:
+                continue
+            ahead_ms, doubt_ms = found
+            self._ahead_s[replica_id] = ahead_ms / 1000
+            if abs(ahead_ms) - doubt_ms <= CLOCKS_APART_MAX_MS:
+                self._warned.discard(replica_id)
+            elif replica_id not in self._warned:
+                self._warned.add(replica_id)
+                logger.warning(
+                    "the clock of replica %s is %.1f s %s this one: after a change of leader, "
+                    "delayed messages may be early or late; run chrony or systemd-timesyncd on "
+                    "both machines",
+                    replica_id,
+                    abs(ahead_ms) / 1000,
+                    "ahead of" if ahead_ms > 0 else "behind",
+                )

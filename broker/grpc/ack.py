@@ -1,0 +1,212 @@
+"""AckMessage, ChangeInvisibleDuration and ForwardMessageToDeadLetterQueue: the end of a delivery.
+
+Queue and offset are those of the receipt handle, topic and group those of the request; a handle of
+another one names nothing there. Clients repeat these calls until they succeed or the handle is
+said to be invalid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from broker import names
+from broker.context import BrokerContext
+from broker.grpc.authorization import as_request
+from broker.grpc.encoding import milliseconds
+from broker.grpc.heartbeats import OK
+from broker.grpc.lease_renewal import Renewal
+from broker.grpc.remoting_requests import Answer
+from broker.grpc.service import ServiceCall, rpc
+from broker.grpc.statuses import CallRefusedError, status_of
+from broker.pop.acks import BuryHeader
+from broker.pop.handler import INVISIBLE_MAX_MS
+from dledger.codes import RequestCode, ResponseCode
+from dledger.errors import InvalidParameterError
+from dledger.grpc import definitions_pb2 as pb
+from dledger.grpc.codes import Code
+from dledger.message import NORMAL_MARK, ReceiptHandle, decode_receipt
+from dledger.remoting.pop_headers import AckMessageHeader, ChangeInvisibleTimeHeader
+
+ENTRIES_MAX: Final = 4096
+
+
+class Acknowledging:
+    """Ends and prolongs what was received."""
+
+    def __init__(self, context: BrokerContext, renewal: Renewal) -> None:
+        """Prepares the family; consumers that acknowledge live."""
+        self._context = context
+        self._renewal = renewal
+
+    @rpc(
+        "AckMessage",
+        pb.AckMessageRequest,
+        pb.AckMessageResponse,
+        needs=[as_request(RequestCode.ACK_MESSAGE)],
+    )
+    def acknowledge(self, call: ServiceCall, request: pb.AckMessageRequest) -> None:
+        """Messages are processed. Each has a status; that of the whole is theirs if they agree."""
+        self._seen(call)
+        entries = request.entries
+        if not 0 < len(entries) <= ENTRIES_MAX:
+            text = f"a request holds 1 to {ENTRIES_MAX} acknowledgements"
+            raise CallRefusedError(Code.BAD_REQUEST, text)
+        response = pb.AckMessageResponse()
+        left = len(entries)
+
+        def done(result: pb.AckMessageResultEntry, code: Code, text: str) -> None:
+            nonlocal left
+            result.status.code = code
+            result.status.message = text
+            left -= 1
+            if not left:
+                response.status.CopyFrom(_common(response.entries))
+                call.reply(response)
+
+        # All first: some may be answered at once.
+        results = [
+            response.entries.add(message_id=entry.message_id, receipt_handle=entry.receipt_handle)
+            for entry in entries
+        ]
+        for result in results:
+            self._acknowledge(call, request, result, done)
+
+    def _acknowledge(
+        self,
+        call: ServiceCall,
+        request: pb.AckMessageRequest,
+        result: pb.AckMessageResultEntry,
+        done: Callable[[pb.AckMessageResultEntry, Code, str], None],
+    ) -> None:
+        text = result.receipt_handle
+        try:
+            handle, topic = self._handle(request.group, request.topic, text)
+        except CallRefusedError as error:
+            done(result, *status_of(error))
+            return
+        header = AckMessageHeader(
+            consumer_group=request.group.name,
+            topic=topic,
+            queue_id=handle.queue_id,
+            handle=text,
+            queue_offset=handle.offset,
+        )
+        call.ask(RequestCode.ACK_MESSAGE, header, done=lambda answer: done(result, *_told(answer)))
+
+    @rpc(
+        "ChangeInvisibleDuration",
+        pb.ChangeInvisibleDurationRequest,
+        pb.ChangeInvisibleDurationResponse,
+        needs=[as_request(RequestCode.CHANGE_MESSAGE_INVISIBLETIME)],
+    )
+    def change(self, call: ServiceCall, request: pb.ChangeInvisibleDurationRequest) -> None:
+        """Sets anew for how long a message is out. Clients keep the handle that is answered."""
+        self._seen(call)
+        old = request.receipt_handle
+
+        def refuse(code: Code, text: str) -> None:
+            status = pb.Status(code=code, message=text)
+            call.reply(pb.ChangeInvisibleDurationResponse(status=status, receipt_handle=old))
+
+        invisible_ms = milliseconds(request.invisible_duration)
+        if not 0 <= invisible_ms <= INVISIBLE_MAX_MS:
+            text = f"invisible_duration must lie in 0..{INVISIBLE_MAX_MS} ms"
+            refuse(Code.ILLEGAL_INVISIBLE_TIME, text)
+            return
+        try:
+            handle, topic = self._handle(request.group, request.topic, old)
+        except CallRefusedError as error:
+            refuse(*status_of(error))
+            return
+        header = ChangeInvisibleTimeHeader(
+            consumer_group=request.group.name,
+            topic=topic,
+            queue_id=handle.queue_id,
+            handle=old,
+            queue_offset=handle.offset,
+            invisible_ms=invisible_ms,
+        )
+
+        def done(answer: Answer) -> None:
+            if answer.code != ResponseCode.SUCCESS:
+                refuse(*_told(answer))
+                return
+            new = handle._replace(
+                start=handle.offset, pop_ms=int(answer.ext["popTime"]), invisible_ms=invisible_ms
+            )
+            call.reply(pb.ChangeInvisibleDurationResponse(status=OK, receipt_handle=new.encode()))
+
+        call.ask(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, header, done=done)
+
+    @rpc(
+        "ForwardMessageToDeadLetterQueue",
+        pb.ForwardMessageToDeadLetterQueueRequest,
+        pb.ForwardMessageToDeadLetterQueueResponse,
+        needs=[as_request(RequestCode.BURY_POPPED)],
+    )
+    def give_up(
+        self, call: ServiceCall, request: pb.ForwardMessageToDeadLetterQueueRequest
+    ) -> None:
+        """A consumer has tried often enough.
+
+        Clients repeat this until it succeeds, and go on with the queue only then. So it succeeds
+        also if the message is no longer theirs: then it is up to who has it.
+        """
+        self._seen(call)
+        handle, topic = self._handle(request.group, request.topic, request.receipt_handle)
+        header = BuryHeader(
+            consumer_group=request.group.name,
+            topic=topic,
+            queue_id=handle.queue_id,
+            handle=request.receipt_handle,
+            queue_offset=handle.offset,
+            attempts=max(0, request.delivery_attempt),
+        )
+
+        def done(answer: Answer) -> None:
+            code, text = _told(answer)
+            status = OK
+            if code not in (Code.OK, Code.INVALID_RECEIPT_HANDLE):
+                status = pb.Status(code=code, message=text)
+            call.reply(pb.ForwardMessageToDeadLetterQueueResponse(status=status))
+
+        call.ask(RequestCode.BURY_POPPED, header, done=done)
+
+    # --- inside ---------------------------------------------------------------------------------
+
+    def _seen(self, call: ServiceCall) -> None:
+        self._renewal.seen(call.client.client_id, call.call.connection)
+
+    def _handle(
+        self, group: pb.Resource, topic: pb.Resource, text: str
+    ) -> tuple[ReceiptHandle, str]:
+        """Returns a handle, and the topic in whose queue its message is.
+
+        Raises:
+            CallRefusedError: It is none, or of another broker group.
+        """
+        try:
+            handle = decode_receipt(text)
+        except InvalidParameterError as error:
+            raise CallRefusedError(Code.INVALID_RECEIPT_HANDLE, str(error)) from error
+        if handle.broker_name != self._context.config.broker_name:
+            text = f"the receipt handle is of broker {handle.broker_name[:128]}"
+            raise CallRefusedError(Code.INVALID_RECEIPT_HANDLE, text)
+        name = topic.name if handle.retry_mark == NORMAL_MARK else names.retry_topic(group.name)
+        return handle, name
+
+
+def _told(answer: Answer) -> tuple[Code, str]:
+    """Returns the status that an answer stands for."""
+    if answer.code == ResponseCode.SUCCESS:
+        return Code.OK, ""
+    return status_of(answer.error)
+
+
+def _common(results: Sequence[pb.AckMessageResultEntry]) -> pb.Status:
+    """Returns what all entries have in common."""
+    first = results[0].status
+    if all(result.status.code == first.code for result in results):
+        return first
+    return pb.Status(code=Code.MULTIPLE_RESULTS, message="see the status of each entry")

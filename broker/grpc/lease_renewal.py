@@ -1,0 +1,316 @@
+"""Knows the push consumers that are connected here, so that they keep their messages.
+
+Push consumers leave it to the broker to keep messages from others while they work on them. The
+leader does (`broker.pop.leases`), for as long as it hears of a consumer; each replica tells it
+about those that are connected there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
+
+from broker.context import FATAL_ERRORS, BrokerContext
+from broker.pop.leases import Gone, HolderReport, Living, PopHolds, encode_report
+from broker.replicated.pop_leases import (
+    HOLDERS_PER_COMMAND_MAX,
+    RUNS_PER_COMMAND_MAX,
+    HeldRun,
+    holder_of,
+)
+from broker.replicated.pop_table import queue_key, run_row, runs_of_holder
+from dledger.codes import EXT_NO_FORWARD, ResponseCode
+from dledger.codes import RequestCode as Code
+from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError
+from dledger.remoting.client import RemotingClient
+
+logger = logging.getLogger(__name__)
+
+LOOK_S: Final = 1.0
+# What a consumer still has then has certainly arrived, and it takes its time.
+SETTLED_S: Final = 1.0
+# How often the leader hears of a consumer that goes on working.
+RENEW_S: Final = 15.0
+# A consumer whose connection broke comes back at once, or it is gone.
+GONE_S: Final = 5.0
+FORGOTTEN_S: Final = 60.0
+CONSUMERS_MAX: Final = 65_536
+REPORT_TIMEOUT_S: Final = 3.0
+
+
+class Answer(Protocol):
+    """A call that has been answered; `dledger.grpc.calls.Call` is one."""
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """What has not left yet."""
+        ...
+
+
+class _Arriving(NamedTuple):
+    """Messages on their way to a consumer."""
+
+    given_s: float
+    answer: Answer
+    runs: Sequence[HeldRun]
+
+
+@dataclass(slots=True)
+class _Consumer:
+    """A push consumer.
+
+    Attributes:
+        connection: On which it was heard last.
+        seen_s: When that was.
+        lost_s: When that connection broke; None: it stands.
+        reported_s: When the leader heard of it last, or there was nothing to say.
+        arriving: What is not known yet to have arrived.
+    """
+
+    connection: object
+    seen_s: float
+    lost_s: float | None = None
+    reported_s: float = -math.inf
+    arriving: list[_Arriving] = field(default_factory=list)
+
+
+class LiveConsumers:
+    """The table of them. Pure; times are those of one steady clock."""
+
+    def __init__(
+        self, holds_messages: Callable[[str], bool], is_out: Callable[[HeldRun], bool]
+    ) -> None:
+        """Makes an empty table.
+
+        Args:
+            holds_messages: Whether messages are kept for a client, by its id.
+            is_out: Whether anything of a run is not acknowledged yet.
+        """
+        self._holds_messages = holds_messages
+        self._is_out = is_out
+        self._consumers: dict[str, _Consumer] = {}
+        self._ids_of: dict[object, set[str]] = {}  # by connection, as far as they are heard there
+        self._gone: dict[str, Gone] = {}
+        self._returned: list[HeldRun] = []
+
+    def __len__(self) -> int:
+        return len(self._consumers) + len(self._gone) + len(self._returned)
+
+    def seen(self, client_id: str, connection: object, now_s: float, *, is_push: bool) -> None:
+        """Takes note of a sign of life; only push consumers are new here."""
+        consumer = self._consumers.get(client_id)
+        if consumer is None:
+            if is_push and client_id and len(self._consumers) < CONSUMERS_MAX:
+                self._gone.pop(client_id, None)
+                self._consumers[client_id] = _Consumer(connection, now_s)
+                self._ids_of.setdefault(connection, set()).add(client_id)
+            return
+        if consumer.lost_s is not None:
+            # Whether the last messages on the old connection have arrived, nobody knows: they
+            # come again when their time is over.
+            consumer.arriving.clear()
+            consumer.lost_s = None
+        if consumer.connection is not connection:
+            self._leave_connection(client_id, consumer)
+            consumer.connection = connection
+            self._ids_of.setdefault(connection, set()).add(client_id)
+        consumer.seen_s = now_s
+
+    def given(self, client_id: str, answer: Answer, runs: Sequence[HeldRun], now_s: float) -> None:
+        """Takes note of messages that were written to a consumer."""
+        consumer = self._consumers.get(client_id)
+        if consumer is not None and consumer.lost_s is None:
+            consumer.arriving.append(_Arriving(now_s, answer, runs))
+
+    def not_given(self, runs: Sequence[HeldRun], client_id: str = "") -> None:
+        """Takes note of messages that did not reach whoever asked for them."""
+        consumer = self._consumers.get(client_id)
+        if consumer is not None:
+            consumer.arriving = [a for a in consumer.arriving if a.runs is not runs]
+        if len(self._returned) < RUNS_PER_COMMAND_MAX:
+            self._returned.extend(runs)
+
+    def left(self, client_id: str) -> None:
+        """Takes note of a consumer that has said goodbye."""
+        if client_id in self._consumers:
+            self._end(client_id, is_certain=True)
+
+    def connection_lost(self, connection: object, now_s: float) -> None:
+        """Takes note of a connection that broke."""
+        for client_id in self._ids_of.pop(connection, ()):
+            self._consumers[client_id].lost_s = now_s
+
+    def report(self, replica: str, now_s: float) -> HolderReport | None:
+        """Returns what the leader has to know now, None if that is nothing."""
+        for client_id, consumer in list(self._consumers.items()):
+            lost_s = consumer.lost_s
+            if lost_s is not None and now_s >= lost_s + GONE_S:
+                self._end(client_id, is_certain=False)
+            elif now_s >= consumer.seen_s + FORGOTTEN_S:
+                self._forget(client_id)  # the leader has noticed by itself
+        living: list[Living] = []
+        for client_id, consumer in self._consumers.items():
+            if len(living) < HOLDERS_PER_COMMAND_MAX and consumer.lost_s is None:
+                runs = self._settled(consumer, now_s)
+                is_due = consumer.seen_s > consumer.reported_s + RENEW_S
+                if runs or (is_due and self._holds_messages(client_id)):
+                    living.append(Living(client_id, runs))
+                elif is_due:
+                    consumer.reported_s = now_s
+        gone = list(self._gone.values())[:HOLDERS_PER_COMMAND_MAX]
+        returned = self._returned[:RUNS_PER_COMMAND_MAX]
+        if not living and not gone and not returned:
+            return None
+        return HolderReport(replica, living, gone, returned)
+
+    def reported(self, report: HolderReport, now_s: float) -> None:
+        """Takes note that the leader knows a report."""
+        for living in report.living:
+            consumer = self._consumers.get(living.client_id)
+            if consumer is not None:
+                consumer.reported_s = now_s
+                known = set(living.runs)
+                consumer.arriving = [a for a in consumer.arriving if known.isdisjoint(a.runs)]
+        for gone in report.gone:
+            self._gone.pop(gone.client_id, None)
+        del self._returned[: len(report.returned)]
+
+    def _settled(self, consumer: _Consumer, now_s: float) -> list[HeldRun]:
+        """Returns what has arrived and is not done with; forgets what is."""
+        settled: list[HeldRun] = []
+        arriving = []
+        for each in consumer.arriving:
+            if now_s < each.given_s + SETTLED_S:
+                arriving.append(each)
+                continue
+            runs = [run for run in each.runs if self._is_out(run)]
+            if not runs:
+                continue
+            arriving.append(each._replace(runs=runs))
+            if not each.answer.unwritten_bytes and len(settled) < RUNS_PER_COMMAND_MAX:
+                settled.extend(runs)
+        consumer.arriving = arriving
+        return settled
+
+    def _end(self, client_id: str, *, is_certain: bool) -> None:
+        self._gone[client_id] = Gone(client_id, is_certain)
+        for each in self._forget(client_id).arriving:
+            self.not_given(each.runs)
+
+    def _forget(self, client_id: str) -> _Consumer:
+        consumer = self._consumers.pop(client_id)
+        self._leave_connection(client_id, consumer)
+        return consumer
+
+    def _leave_connection(self, client_id: str, consumer: _Consumer) -> None:
+        ids = self._ids_of.get(consumer.connection)
+        if ids is not None:
+            ids.discard(client_id)
+            if not ids:
+                del self._ids_of[consumer.connection]
+
+
+class Renewal:
+    """Reports the consumers of this replica to the leader. Loop only."""
+
+    def __init__(self, context: BrokerContext, holds: PopHolds, client: RemotingClient) -> None:
+        """Prepares it; nothing runs until there is a consumer."""
+        self._context = context
+        self._holds = holds
+        self._client = client
+        self._consumers = LiveConsumers(self._holds_messages, self._is_out)
+        self._runs = False
+
+    def seen(self, client_id: str, connection: object, *, is_push: bool = False) -> None:
+        """Takes note of a sign of life, of push consumers and of whom else it may be."""
+        self._consumers.seen(client_id, connection, self._now_s(), is_push=is_push)
+        self._begin()
+
+    def given(self, client_id: str, answer: Answer, runs: Sequence[HeldRun]) -> None:
+        """Takes note of messages written to a consumer that is to keep them."""
+        self._consumers.given(client_id, answer, runs, self._now_s())
+
+    def not_given(self, runs: Sequence[HeldRun], client_id: str = "") -> None:
+        """Has messages come again soon: who asked for them did not get them."""
+        self._consumers.not_given(runs, client_id)
+        self._begin()
+
+    def left(self, client_id: str) -> None:
+        """Takes note of a consumer that has said goodbye."""
+        self._consumers.left(client_id)
+
+    def connection_lost(self, connection: object) -> None:
+        """Takes note of a connection that broke."""
+        self._consumers.connection_lost(connection, self._now_s())
+
+    # --- inside ---------------------------------------------------------------------------------
+
+    def _begin(self) -> None:
+        if not self._runs and len(self._consumers):
+            self._runs = True
+            self._context.tasks.spawn(self._run(), "grpc-consumers")
+
+    async def _run(self) -> None:
+        replica = self._context.config.replica_id
+        while len(self._consumers):
+            await asyncio.sleep(LOOK_S)
+            now_s = self._now_s()
+            report = self._consumers.report(replica, now_s)
+            if report is None:
+                continue
+            try:
+                await self._send(report)
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as error:
+                logger.debug("consumers not reported: %s", error)  # again at the next look
+            else:
+                self._consumers.reported(report, now_s)
+        self._runs = False
+
+    async def _send(self, report: HolderReport) -> None:
+        raft = self._context.raft
+        if raft.is_serving:
+            taken: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
+
+            def done(error: DLedgerError | None) -> None:
+                if not taken.done():
+                    taken.set_result(error)
+
+            self._holds.take(report, done)
+            error = await taken
+            if error is not None:
+                raise error
+            return
+        leader_id = raft.leader_id
+        is_elsewhere = leader_id not in (None, self._context.config.replica_id)
+        address = self._context.address_of(leader_id) if is_elsewhere else None
+        if address is None:
+            raise NotLeaderError(leader_id, raft.term)
+        answer = await self._client.request(
+            address,
+            Code.KEEP_POPPED,
+            {EXT_NO_FORWARD: "1"},
+            encode_report(report),
+            REPORT_TIMEOUT_S,
+        )
+        if answer.code != ResponseCode.SUCCESS:
+            raise LeadershipLostError(answer.remark)
+
+    def _holds_messages(self, client_id: str) -> bool:
+        return bool(runs_of_holder(self._context.store.rows, holder_of(client_id), limit=1))
+
+    def _is_out(self, run: HeldRun) -> bool:
+        store = self._context.store
+        topic = store.topic(run.topic)
+        if topic is None:
+            return False
+        queue = queue_key(run.group, topic.topic_id, run.queue_id)
+        return run_row(store.rows, queue, run.key) is not None
+
+    def _now_s(self) -> float:
+        return self._context.clock.monotonic()

@@ -1,0 +1,1 @@
+"""Pure rules for delayed, transactional, prioritized and dead-lettered messages."""

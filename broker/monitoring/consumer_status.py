@@ -1,0 +1,274 @@
+"""What waits, and for what: 30090 to 30093, ours. Serving leader only.
+
+Answers to "why is this message not consumed?". Everything is looked up when somebody asks; a look
+at thousands of groups is made in steps, for a leader that is busy for long is thought dead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+import msgspec
+
+from broker import names
+from broker.access.permissions import SEE, SEE_ALL, USE, checks, of_topic, on_group
+from broker.context import BrokerContext
+from broker.handler_registry import Place, answers
+from broker.monitoring.backlogs import Backlogs, Waiting, in_hand, unread
+from broker.replicated.pop_leases import holder_of
+from broker.replicated.pop_table import (
+    QueueRow,
+    RunKey,
+    queue_key,
+    queue_row,
+    queue_rows,
+    run_row,
+    runs_by_time,
+    unpack_bits,
+    valid_cursor,
+)
+from broker.runtime.client_registry import ClientRegistry, latest
+from broker.runtime.consumer_activity import Activity, QueueOf
+from broker.runtime.message_reader import MessageReader
+from broker.runtime.statistics import Statistics
+from dledger.access.policies import Kind, Need
+from dledger.codes import REPLAY_GROUP, RETRY_PREFIX
+from dledger.codes import RequestCode as Code
+from dledger.message import Property, decode_properties, stored_properties
+from dledger.model import TopicConfig
+from dledger.remoting.admin_headers import BacklogHeader
+from dledger.remoting.bodies import backlogs as bodies
+from dledger.remoting.bodies.backlogs import (
+    Backlog,
+    GroupBacklog,
+    MemberSeen,
+    QueueBacklog,
+    RunOut,
+    encode_waiting,
+)
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+
+RUNS_SHOWN_MAX: Final = 20  # of each queue
+QUEUES_SHOWN_MAX: Final = 2000
+TIMERS_SEEN_MAX: Final = 1000
+TIMERS_SEEN_BYTES_MAX: Final = 1024 * 1024
+_ALL: Final = 1 << 62
+_RETRY: Final = RETRY_PREFIX.encode()
+STEP_S: Final = 0.002  # between two turns of the event loop
+
+
+class StandingsContext(BrokerContext, Protocol):
+    """What is used here of the broker."""
+
+    clients: ClientRegistry
+    statistics: Statistics
+    activity: Activity
+
+
+class StandingProcessor:
+    """Says how far consumer groups are, and who has what of their messages."""
+
+    def __init__(self, context: StandingsContext, reader: MessageReader) -> None:
+        self._context = context
+        self._reader = reader
+        self._backlogs = Backlogs(context.store, reader, context.clients.has_left)
+
+    @answers(
+        Code.GET_BACKLOGS,
+        at=Place.LEADER,
+        needs=[
+            checks("Sub or Get on any group, or Get on the cluster; lists what the user may see")
+        ],
+    )
+    async def backlogs(self, connection: Connection, command: Command) -> None:
+        """30090: of every consumer group its backlog and the age of it.
+
+        Raises:
+            PermissionDeniedError: The user may see none.
+        """
+        context = self._context
+        store, clock = context.store, context.clock
+        known = {name for name in store.groups if not names.is_system_group(name)}
+        known.update(n for n in store.groups_with_offsets() if not names.is_system_group(n))
+        shown = context.visible(command, known, lambda name: Need(Kind.GROUP, name, SEE))
+        sees_all = context.may(command, SEE_ALL)
+        popped = queue_rows(store.rows)
+        retries = self._retries()
+        groups: list[GroupBacklog] = []
+        seen: list[Waiting] = []
+        began = clock.monotonic()
+        for name in sorted(shown):
+            row = self._group(command, name, popped, seen, sees_all=sees_all)
+            groups.append(msgspec.structs.replace(row, retries=retries[name]))
+            if clock.monotonic() - began > STEP_S:
+                await asyncio.sleep(0)
+                began = clock.monotonic()
+        if sees_all:
+            self._backlogs.forget(seen)
+        timers = store.timers.count() if sees_all else 0
+        body = bodies.Backlogs(now_ms=clock.wall_ms(), groups=groups, timers=timers)
+        connection.reply(command, body=encode_waiting(body))
+
+    @answers(
+        Code.GET_BACKLOG,
+        at=Place.LEADER,
+        needs=[on_group(SEE, "group"), checks("lists the topics that the user may use")],
+    )
+    def backlog(self, connection: Connection, command: Command) -> None:
+        """30091: where one group is in each queue, and who has what of it."""
+        group = command.header(BacklogHeader).group
+        context = self._context
+        stored = context.store.consumer_offsets(group)
+        online = context.clients.consumer_group(group)
+        members = [] if online is None else list(online.members.values())
+        topics = {name for name, _ in stored} | set(online.subscriptions if online else ())
+        holders = {holder_of(m.identity.client_id): m.identity.client_id for m in members}
+        queues: list[QueueBacklog] = []
+        for topic in self._usable(command, sorted(topics)):
+            for queue_id in range(topic.read_queue_count):
+                offset = stored.get((topic.name, queue_id))
+                queues.append(self._queue(group, topic, queue_id, offset, holders))
+        seen = {m.identity.client_id: m.last_seen_ms for m in members}
+        body = Backlog(
+            now_ms=context.clock.wall_ms(),
+            members=[
+                MemberSeen(
+                    client_id=each.client_id,
+                    address=each.address,
+                    language=each.language,
+                    last_seen_ms=self._wall_ms(seen[each.client_id]),
+                )
+                for each in latest(context.clients.consumer_members(group))
+            ],
+            queues=queues[:QUEUES_SHOWN_MAX],
+        )
+        connection.reply(command, body=encode_waiting(body))
+
+    # --- all groups -------------------------------------------------------------------------
+
+    def _retries(self) -> Counter[str]:
+        """Returns how many failed messages of each group are due again, among the next timers."""
+        found: Counter[str] = Counter()
+        timers = self._context.store.timers.due(
+            _ALL, count_max=TIMERS_SEEN_MAX, bytes_max=TIMERS_SEEN_BYTES_MAX
+        )
+        for timer in timers:
+            if _RETRY in timer.stored:
+                topic = decode_properties(stored_properties(timer.stored)).get(Property.REAL_TOPIC)
+                found[names.group_of_retry_topic(topic or "") or ""] += 1
+        return found
+
+    def _group(
+        self,
+        command: Command,
+        name: str,
+        popped: dict[bytes, QueueRow],
+        seen: list[Waiting],
+        *,
+        sees_all: bool,
+    ) -> GroupBacklog:
+        context = self._context
+        store = context.store
+        behind = given = 0
+        oldest: tuple[int, str, Waiting | None] = (0, "", None)
+        for backlog in self._backlogs.of_group(name, store.consumer_offsets(name)):
+            if not (sees_all or context.may(command, of_topic(backlog.topic, USE))):
+                continue
+            behind += backlog.messages
+            for first in backlog.waiting:
+                given += in_hand(context, name, first, popped)
+                since_ms = self._backlogs.since_ms([first])
+                if since_ms and (not oldest[0] or since_ms < oldest[0]):
+                    oldest = (since_ms, backlog.topic, first)
+                seen.append(first)
+        letters = store.topic(names.dead_letter_topic(name))
+        low, high = (0, 0) if letters is None else store.queue_bounds(letters.topic_id, 0)
+        if letters is not None and high > low:
+            low = max(low, store.consumer_offset(REPLAY_GROUP, letters.name, 0) or 0)
+        return GroupBacklog(
+            group=name,
+            behind=behind,
+            oldest_ms=oldest[0],
+            topic=oldest[1],
+            queue_id=oldest[2].queue_id if oldest[2] else 0,
+            offset=oldest[2].offset if oldest[2] else 0,
+            members=len(context.clients.client_ids(name)),
+            in_hand=given,
+            dead_letters=max(0, high - low),
+        )
+
+    # --- one group --------------------------------------------------------------------------
+
+    def _usable(self, command: Command, topics: Iterable[str]) -> list[TopicConfig]:
+        context = self._context
+        named = [n for n in topics if context.may(command, of_topic(n, USE))]
+        found = [context.store.topic(name) for name in named]
+        return [topic for topic in found if topic is not None]
+
+    def _queue(
+        self,
+        group: str,
+        topic: TopicConfig,
+        queue_id: int,
+        offset: int | None,
+        holders: dict[bytes, str],
+    ) -> QueueBacklog:
+        context = self._context
+        low, high = context.store.queue_bounds(topic.topic_id, queue_id)
+        at, _ = unread(context.store, topic, queue_id, offset)
+        place = QueueOf(group, topic.name, queue_id)
+        row = queue_row(context.store.rows, queue_key(group, topic.topic_id, queue_id))
+        # Where somebody has moved the group, what was out comes anew.
+        cursor = valid_cursor(row, -1 if offset is None else offset)
+        given = context.statistics.place(group, topic.topic_id, queue_id) or 0
+        return QueueBacklog(
+            topic=topic.name,
+            queue_id=queue_id,
+            offset_min=low,
+            offset_max=high,
+            offset=-1 if offset is None else offset,
+            next_ms=self._reader.store_timestamp(topic.topic_id, queue_id, at) or 0,
+            moved_ms=context.activity.moved_ms(place),
+            given=max(given, cursor),
+            is_popped=cursor >= 0,
+            out=self._out(place, topic, holders) if cursor >= 0 else [],
+        )
+
+    def _out(self, place: QueueOf, topic: TopicConfig, holders: dict[bytes, str]) -> list[RunOut]:
+        """Returns what is popped of a queue."""
+        rows = self._context.store.rows
+        key = queue_key(place.group, topic.topic_id, place.queue_id)
+        return [
+            shown
+            for until_ms, run in runs_by_time(rows, key, RUNS_SHOWN_MAX)
+            if (shown := self._run(place, key, run, until_ms, holders)) is not None
+        ]
+
+    def _run(
+        self, place: QueueOf, key: bytes, run: RunKey, until_ms: int, holders: dict[bytes, str]
+    ) -> RunOut | None:
+        row = run_row(self._context.store.rows, key, run)
+        if row is None:
+            return None
+        bits = unpack_bits(row.bits)
+        skipped = (bits & -bits).bit_length() - 1
+        holder = holders.get(row.holder, "") if row.holder else ""
+        left_ms = until_ms - self._context.group_clock.now_ms()
+        return RunOut(
+            offset=run.start + skipped,
+            count=bits.bit_count(),
+            bits=f"{bits >> skipped:x}",
+            since_ms=run.pop_ms,
+            until_ms=self._context.clock.wall_ms() + left_ms,
+            deliveries=max(times for times, _ in row.tallies()),
+            client_id=holder or self._context.activity.holder(place, run),
+        )
+
+    def _wall_ms(self, monotonic_ms: int) -> int:
+        """Returns the wall time of what the registry notes by the monotonic clock."""
+        clock = self._context.clock
+        return clock.wall_ms() - (int(clock.monotonic() * 1000) - monotonic_ms)

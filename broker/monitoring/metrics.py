@@ -1,0 +1,522 @@
+"""Metrics for Prometheus: what is counted anyway, put into its text form when somebody asks.
+
+Nothing is counted twice and nothing runs between two questions. The names are documented in
+`docs/configuration.md`; they are an interface, so do not change them.
+
+Metrics of what a replica needs around it: memory, certificates, clocks, nameservers.
+
+The same figures by the names that dashboards for RocketMQ 5 use: `/metrics/rocketmq`.
+
+Apart from `/metrics`, so that nobody stores everything twice. Latencies come with and without their
+unit in the name: RocketMQ's documents leave it out, and its exporter adds it.
+"""
+
+from __future__ import annotations
+
+import math
+import resource
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, Protocol, TypeVar
+
+from prometheus_client import generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
+
+from broker import names
+from broker.context import BrokerContext
+from broker.monitoring.backlogs import Backlog, Backlogs, in_hand
+from broker.replicated.pop_table import queue_rows
+from broker.runtime.client_registry import ClientRegistry
+from broker.runtime.long_polls import LongPolls
+from broker.runtime.message_reader import MessageReader
+from broker.runtime.quotas import Quotas
+from broker.runtime.statistics import TIME_CLASSES_S, Counters, Flow, Statistics, Times
+from dledger.model import Role
+from dledger.tls.config import TlsSection
+from dledger.tls.expiry import days_left
+
+_STATM: Final = Path("/proc/self/statm")
+_MEMINFO: Final = Path("/proc/meminfo")
+
+
+def host_metrics(tls: TlsSection, counters: Counters, own_id: str) -> Iterator[Family]:
+    """Yields the metrics of one replica.
+
+    Args:
+        tls: Its files.
+        counters: What others have taken note of.
+        own_id: The replica's.
+    """
+    host = _host_memory()
+    days = days_left(tls)
+    yield _gauge("dledger_memory_bytes", "Memory of this process, without mapped files.", _own())
+    yield _gauge("dledger_host_memory_bytes", "Memory of this host.", host.get("MemTotal", 0))
+    yield _gauge(
+        "dledger_host_memory_available_bytes",
+        "Of it, what processes can still get.",
+        host.get("MemAvailable", 0),
+    )
+    yield _gauge(
+        "dledger_certificate_days_left",
+        "Days until this replica's certificate or authority ends; +Inf: it has none.",
+        math.inf if days is None else days,
+    )
+    clocks = GaugeMetricFamily(
+        "dledger_clock_ahead_seconds",
+        "On the leader: how far a replica's clock is ahead of the leader's.",
+        labels=["replica"],
+    )
+    for replica, ahead_s in sorted({own_id: 0.0, **counters.clocks_ahead_s}.items()):
+        clocks.add_metric([replica], ahead_s)
+    yield clocks
+    nameservers = GaugeMetricFamily(
+        "dledger_nameserver_registered",
+        "1 while this replica is registered with a nameserver.",
+        labels=["nameserver"],
+    )
+    for address, is_known in sorted(counters.nameservers.items()):
+        nameservers.add_metric([address], int(is_known))
+    yield nameservers
+
+
+def _own() -> int:
+    try:
+        _, resident, shared, *_ = map(int, _STATM.read_bytes().split())
+    except (OSError, ValueError):  # not Linux
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return (resident - shared) * resource.getpagesize()
+
+
+def _host_memory() -> Mapping[str, int]:
+    try:
+        lines = _MEMINFO.read_text(encoding="ascii").splitlines()
+    except OSError:
+        return {}
+    fields = (line.partition(":")[::2] for line in lines)
+    return {name: int(text.split()[0]) * 1024 for name, text in fields if text.endswith("kB")}
+
+
+_NODE: Final = ("cluster", "node_type", "node_id")
+
+
+class RocketmqMetrics:
+    """Metrics of one replica, as RocketMQ's brokers name them."""
+
+    def __init__(self, cluster: str, node_id: str, statistics: Statistics) -> None:
+        self._node = (cluster, "broker", node_id)
+        self._statistics = statistics
+
+    def collect(self, backlogs: Iterable[tuple[Backlog, float]]) -> Iterator[Metric]:
+        """Yields all of them.
+
+        Args:
+            backlogs: Of groups, each with the age of its oldest message in seconds.
+        """
+        stored = [((topic, "normal"), flow) for topic, flow in self._statistics.topics()]
+        fetched = [((topic, group), flow) for (group, topic), flow in self._statistics.groups()]
+        for end, flows, label in (
+            ("in", stored, "message_type"),
+            ("out", fetched, "consumer_group"),
+        ):
+            labels = ("topic", label)
+            yield self._counter(f"rocketmq_messages_{end}", labels, flows, is_bytes=False)
+            yield self._counter(f"rocketmq_throughput_{end}", labels, flows, is_bytes=True)
+        yield self._dead_letters()
+        yield from self._consumers(backlogs)
+
+    def _consumers(self, backlogs: Iterable[tuple[Backlog, float]]) -> Iterator[Metric]:
+        labels = (*_NODE, "topic", "consumer_group", "is_retry")
+        lag = GaugeMetricFamily("rocketmq_consumer_lag_messages", "Not consumed.", labels=labels)
+        latencies = [
+            GaugeMetricFamily(name, "Age of the oldest of these, in ms.", labels=labels)
+            for name in (
+                "rocketmq_consumer_lag_latency",
+                "rocketmq_consumer_lag_latency_milliseconds",
+            )
+        ]
+        for backlog, age_s in backlogs:
+            is_retry = names.group_of_retry_topic(backlog.topic) is not None
+            values = (*self._node, backlog.topic, backlog.group, str(is_retry).lower())
+            lag.add_metric(values, backlog.messages)
+            for family in latencies:
+                family.add_metric(values, round(age_s * 1000))
+        yield lag
+        yield from latencies
+
+    def _dead_letters(self) -> Metric:
+        family = CounterMetricFamily(
+            "rocketmq_send_to_dlq_messages",
+            "Messages given up by a group.",
+            labels=(*_NODE, "topic", "consumer_group"),
+        )
+        for topic, flow in self._statistics.topics():
+            if names.is_dead_letter_topic(topic):
+                group = topic.removeprefix(names.dead_letter_topic(""))
+                family.add_metric((*self._node, topic, group), flow.messages.amount)
+        return family
+
+    def _counter(
+        self,
+        name: str,
+        labels: tuple[str, str],
+        flows: Iterable[tuple[tuple[str, str], Flow]],
+        *,
+        is_bytes: bool,
+    ) -> Metric:
+        text = "Bytes of bodies." if is_bytes else "Messages."
+        family = CounterMetricFamily(name, text, labels=(*_NODE, *labels))
+        for values, flow in flows:
+            amount = flow.bytes.amount if is_bytes else flow.messages.amount
+            family.add_metric((*self._node, *values), amount)
+        return family
+
+
+# Groups and topics whose lag is shown; beyond, the scrape would cost more than it tells.
+LAGS_MAX = 2000
+# Samples made in one go, in a few milliseconds: a leader that is busy for longer is thought dead.
+SAMPLES_AT_ONCE = 200
+AGES_AT_ONCE = 20  # each with a read for every queue
+Item = TypeVar("Item")
+Family = Metric
+
+
+class MetricsContext(BrokerContext, Protocol):
+    """What is used here of the broker."""
+
+    clients: ClientRegistry
+    long_polls: LongPolls
+    statistics: Statistics
+    quotas: Quotas
+    counters: Counters
+
+
+class BrokerMetrics(Collector):
+    """The metrics of one replica."""
+
+    def __init__(self, context: MetricsContext) -> None:
+        self._context = context
+        self._backlogs = Backlogs(
+            context.store, MessageReader(context.store, context.log), context.clients.has_left
+        )
+
+    def pieces(self) -> Iterator[bytes]:
+        """Yields everything in Prometheus' text form, piece by piece."""
+        self._context.raft.apply_answered()
+        name = ""
+        for family in self.collect():
+            text = generate_latest(_Only(family))
+            if family.name == name:  # goes on: its name and type have been said
+                text = text.split(b"\n", 2)[2]
+            name = family.name
+            yield text
+
+    def rocketmq_pieces(self) -> Iterator[bytes]:
+        """Yields some of it by the names that dashboards for RocketMQ 5 use."""
+        self._context.raft.apply_answered()
+        config, statistics = self._context.config, self._context.statistics
+        metrics = RocketmqMetrics(config.cluster_name, config.replica_id, statistics)
+        found: list[tuple[Backlog, float]] = []
+        if self._context.raft.is_serving:
+            for backlog in self._backlogs.all(LAGS_MAX):
+                found.append((backlog, self._age_s(backlog)))
+                if len(found) % AGES_AT_ONCE == 0:
+                    yield b""
+        for family in metrics.collect(found):
+            yield generate_latest(_Only(family))
+        self._backlogs.forget([each for backlog, _ in found for each in backlog.waiting])
+
+    def collect(self) -> Iterator[Family]:
+        """Yields all metrics as they are now; one with many samples in several parts."""
+        yield self._info()
+        yield from self._traffic()
+        yield from self._raft()
+        yield from self._limits()
+        config = self._context.config
+        yield from host_metrics(config.tls, self._context.counters, config.replica_id)
+        yield from self._consumers()
+
+    # --- inside -----------------------------------------------------------------------------
+
+    def _info(self) -> Family:
+        config = self._context.config
+        info = InfoMetricFamily("dledger_broker", "Which replica this is.")
+        info.add_metric(
+            [],
+            {
+                "cluster": config.cluster_name,
+                "broker_name": config.broker_name,
+                "replica_id": config.replica_id,
+            },
+        )
+        return info
+
+    def _traffic(self) -> Iterator[Family]:
+        statistics = self._context.statistics
+        stored = [([name], flow) for name, flow in statistics.topics()]
+        fetched = [([topic, group], flow) for (group, topic), flow in statistics.groups()]
+        returned = [([topic, group], flow) for (group, topic), flow in statistics.returned_flows()]
+        for part in _parts(stored):
+            yield _messages("dledger_messages_stored", "Messages acknowledged.", ["topic"], part)
+        for part in _parts(stored):
+            yield _bytes(
+                "dledger_bytes_stored",
+                "Bytes of the requests' bodies that brought them.",
+                ["topic"],
+                part,
+            )
+        labels = ["topic", "group"]
+        for part in _parts(fetched):
+            yield _messages(
+                "dledger_messages_fetched", "Messages delivered by pulls and pops.", labels, part
+            )
+        for part in _parts(fetched):
+            yield _bytes("dledger_bytes_fetched", "Bytes delivered.", labels, part)
+        for part in _parts(returned):
+            yield _messages(
+                "dledger_messages_returned",
+                "Messages that consumers returned as failed.",
+                labels,
+                part,
+            )
+        yield _counter(
+            "dledger_pulls_empty",
+            "Pulls and pops that found no message.",
+            statistics.missed.messages.times,
+        )
+        yield _counter(
+            "dledger_statistics_untracked",
+            "Requests counted only in the totals, beyond 10,000 topics or pairs with a group.",
+            statistics.untracked,
+        )
+        yield _histogram(
+            "dledger_send_seconds",
+            "Time from a send's arrival to its commit.",
+            statistics.put_times,
+        )
+
+    def _raft(self) -> Iterator[Family]:
+        raft, log = self._context.raft, self._context.log
+        yield _gauge("dledger_is_leader", "1 on the leader.", int(raft.role is Role.LEADER))
+        yield _gauge(
+            "dledger_is_serving", "1 if this replica leads and is ready.", int(raft.is_serving)
+        )
+        yield _gauge("dledger_raft_term", "Raft term.", raft.term)
+        yield _gauge(
+            "dledger_commit_index",
+            "Newest log entry that is known to be committed.",
+            raft.commit_index,
+        )
+        yield _gauge(
+            "dledger_applied_index", "Newest log entry that is applied here.", raft.applied_index
+        )
+        yield _gauge(
+            "dledger_durable_index",
+            'Newest log entry that is synced here, with `flush = "async"` written.',
+            raft.durable_index,
+        )
+        yield _gauge("dledger_pending_bytes", "Bytes that wait for a majority.", raft.pending_bytes)
+        yield _gauge("dledger_log_bytes", "Size of the log's entries.", log.size_bytes)
+        behind = GaugeMetricFamily(
+            "dledger_follower_entries_behind",
+            "On the leader: entries that a follower is behind.",
+            labels=["replica"],
+        )
+        for replica_id, progress in sorted(raft.peer_progress().items()):
+            matched = progress.get("match_index")
+            if matched is not None:
+                behind.add_metric([replica_id], max(0, log.last_index - matched))
+        yield behind
+
+    def _limits(self) -> Iterator[Family]:
+        context = self._context
+        clients, polls = context.clients.statistics(), context.long_polls.statistics()
+        counters, guard = context.counters, context.clients.guard_counts
+        yield _gauge(
+            "dledger_disk_full",
+            "1 while the disk here, or on the leader too many others, have no room for writes.",
+            context.gate.is_disk_full,
+        )
+        yield _gauge(
+            "dledger_disk_free_bytes",
+            "Free space on the disk with the data.",
+            context.gate.free_bytes,
+        )
+        yield _gauge("dledger_parked_pulls", "Pulls that wait for messages.", polls.parked_count)
+        yield _gauge(
+            "dledger_members",
+            "Members of all groups that are connected to this replica.",
+            clients.member_count,
+        )
+        yield _gauge("dledger_topics", "Topics.", len(context.store.topics))
+        yield _gauge(
+            "dledger_timers", "Messages that wait for their time.", context.store.timers.count()
+        )
+        yield _gauge("dledger_groups", "Consumer groups.", len(context.store.groups))
+        yield _counter("dledger_forwarded", "Requests forwarded to the leader.", counters.forwarded)
+        yield _counter(
+            "dledger_deduplicated",
+            "Repeated messages that were not stored again.",
+            counters.deduplicated,
+        )
+        yield _counter(
+            "dledger_quota_refusals", "Requests refused by quotas.", context.quotas.refused
+        )
+        yield _gauge(
+            "dledger_subscription_differences",
+            "Consumer groups whose members subscribe differently.",
+            len(context.clients.differences()),
+        )
+        yield _counter(
+            "dledger_subscription_refusals",
+            "Members refused because their subscription differs.",
+            guard.refused,
+        )
+
+    def _consumers(self) -> Iterator[Family]:
+        """The leader's view: followers would say the same, later."""
+        found: list[Backlog] = []
+        yield _lags([])
+        if self._context.raft.is_serving:
+            for backlog in self._backlogs.all(LAGS_MAX):
+                found.append(backlog)
+                if len(found) % SAMPLES_AT_ONCE == 0:
+                    yield _lags(found[-SAMPLES_AT_ONCE:])
+            yield _lags(found[len(found) // SAMPLES_AT_ONCE * SAMPLES_AT_ONCE :])
+        yield from self._ages(found)
+        yield from self._in_hand(found)
+        yield from self._dead_letters(found)
+        # From 0 on, or the first loss would be no increase.
+        deleted = dict.fromkeys(((each.topic, each.group) for each in found), 0)
+        deleted |= self._context.counters.unread_deleted
+        for part in _parts(sorted(deleted.items())):
+            family = CounterMetricFamily(
+                "dledger_unread_deleted",
+                "Messages that retention deleted before a group had read them.",
+                labels=["topic", "group"],
+            )
+            for place, count in part:
+                family.add_metric(place, count)
+            yield family
+
+    def _ages(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
+        """For how long the first message waits that a group has not consumed; 0: none does."""
+        for part in _parts(backlogs, AGES_AT_ONCE):
+            family = GaugeMetricFamily(
+                "dledger_consumer_oldest_unconsumed_seconds",
+                "On the leader: age of the oldest message that a group has not consumed.",
+                labels=["topic", "group"],
+            )
+            for backlog in part:
+                family.add_metric([backlog.topic, backlog.group], self._age_s(backlog))
+            yield family
+        self._backlogs.forget([each for backlog in backlogs for each in backlog.waiting])
+
+    def _in_hand(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
+        """What members work on, or have fetched to work on."""
+        popped = queue_rows(self._context.store.rows) if backlogs else {}
+        for part in _parts(backlogs):
+            family = GaugeMetricFamily(
+                "dledger_consumer_in_hand_messages",
+                "On the leader: messages given out, from the first that is not finished.",
+                labels=["topic", "group"],
+            )
+            for each in part:
+                count = sum(in_hand(self._context, each.group, w, popped) for w in each.waiting)
+                family.add_metric([each.topic, each.group], count)
+            yield family
+
+    def _age_s(self, backlog: Backlog) -> float:
+        since_ms = self._backlogs.since_ms(backlog.waiting)
+        return max(0, self._context.clock.wall_ms() - since_ms) / 1000 if since_ms else 0.0
+
+    def _dead_letters(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
+        """Of each consumer group, also of those that have none."""
+        store = self._context.store
+        held = dict.fromkeys((each.group for each in backlogs), 0)
+        topics = store.topics if self._context.raft.is_serving else {}
+        for name, topic in topics.items():
+            if names.is_dead_letter_topic(name):
+                bounds = (
+                    store.queue_bounds(topic.topic_id, queue_id)
+                    for queue_id in range(topic.read_queue_count)
+                )
+                group = name.removeprefix(names.dead_letter_topic(""))
+                held[group] = sum(high - low for low, high in bounds)
+        for part in _parts(sorted(held.items())):
+            family = GaugeMetricFamily(
+                "dledger_dead_letters",
+                "On the leader: messages that a group has given up and that are still there.",
+                labels=["group"],
+            )
+            for group, count in part:
+                family.add_metric([group], count)
+            yield family
+
+
+class _Only(Collector):
+    """A collector of one family."""
+
+    def __init__(self, family: Family) -> None:
+        self._family = family
+
+    def collect(self) -> Iterable[Family]:
+        return (self._family,)
+
+
+def _parts(items: Sequence[Item], count: int = SAMPLES_AT_ONCE) -> Iterator[Sequence[Item]]:
+    """Cuts what may be long; what is empty stays one part."""
+    for start in range(0, max(1, len(items)), count):
+        yield items[start : start + count]
+
+
+def _lags(backlogs: Iterable[Backlog]) -> Family:
+    family = GaugeMetricFamily(
+        "dledger_consumer_lag_messages",
+        "On the leader: messages that a group has not consumed.",
+        labels=["topic", "group"],
+    )
+    for backlog in backlogs:
+        family.add_metric([backlog.topic, backlog.group], backlog.messages)
+    return family
+
+
+def _gauge(name: str, text: str, value: float) -> Family:
+    return GaugeMetricFamily(name, text, value=float(value))
+
+
+def _counter(name: str, text: str, value: float) -> Family:
+    return CounterMetricFamily(name, text, value=float(value))
+
+
+def _messages(
+    name: str, text: str, labels: list[str], flows: Iterable[tuple[list[str], Flow]]
+) -> Family:
+    family = CounterMetricFamily(name, text, labels=labels)
+    for values, flow in flows:
+        family.add_metric(values, flow.messages.amount)
+    return family
+
+
+def _bytes(
+    name: str, text: str, labels: list[str], flows: Iterable[tuple[list[str], Flow]]
+) -> Family:
+    family = CounterMetricFamily(name, text, labels=labels)
+    for values, flow in flows:
+        family.add_metric(values, flow.bytes.amount)
+    return family
+
+
+def _histogram(name: str, text: str, times: Times) -> Family:
+    total = 0
+    buckets: list[tuple[str, float]] = []
+    for bound, count in zip((*TIME_CLASSES_S, "+Inf"), times.counts, strict=True):
+        total += count
+        buckets.append((str(bound), total))
+    return HistogramMetricFamily(name, text, buckets=buckets, sum_value=times.sum_s)

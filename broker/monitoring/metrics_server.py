@@ -1,0 +1,221 @@
+"""A minimal HTTP listener on the broker's own loop, for those who watch it.
+
+    GET /metrics    for Prometheus; may take a token and a client's certificate
+    GET /metrics/rocketmq    the same by the names of RocketMQ 5
+    GET /live       200 as long as the event loop turns
+    GET /ready      200 if the replica can be counted on, else 503 and why not
+
+A server from a library would bring threads or a framework for what is one answer. Requests are
+bounded in size, time and number, and the connection closes after the answer. The text is made in
+pieces, between which the broker goes on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+from typing import Final
+
+from broker.config import BrokerConfig
+from dledger.access.token_file import TokenFile
+from dledger.errors import ConfigError
+from dledger.net.addresses import plain_host
+from dledger.net.sockets import close_listener
+from dledger.tls.acceptor import Entrance
+from dledger.tls.stream import MakeProtocol
+
+logger = logging.getLogger(__name__)
+
+HEAD_BYTES_MAX = 8 * 1024
+REQUEST_S = 5.0
+CONNECTIONS_MAX = 16
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+
+
+async def always_ready() -> str:
+    """For a server of which nothing is known but its metrics."""
+    return ""
+
+
+class Watchers:
+    """Who may read metrics, which name all topics and groups. Health is for everybody."""
+
+    def __init__(self, token_file: Path | None = None, *, needs_certificate: bool = False) -> None:
+        """Takes what is asked for.
+
+        Args:
+            token_file: Holds the token of `Authorization: Bearer TOKEN`.
+            needs_certificate: Whether who speaks TLS has to show a certificate.
+
+        Raises:
+            ConfigError: The file cannot be used.
+        """
+        self._token = None if token_file is None else TokenFile(token_file)
+        self._needs_certificate = needs_certificate
+
+    def lacks(self, head: bytes, writer: asyncio.StreamWriter) -> str:
+        """Returns what a request for metrics lacks to be answered; "" if nothing.
+
+        Args:
+            head: Its first line and headers.
+            writer: Of its connection.
+        """
+        is_tls = writer.get_extra_info("ssl_object") is not None
+        if self._needs_certificate and is_tls and not writer.get_extra_info("peercert"):
+            return "a client's certificate"
+        if self._token is not None and not self._token.is_shown(_header(head, b"authorization")):
+            return "the token"
+        return ""
+
+
+EVERYBODY: Final = Watchers()
+
+
+def watchers_of(config: BrokerConfig) -> Watchers:
+    """Returns who may read a replica's metrics.
+
+    Raises:
+        ConfigError: The file with the token cannot be used.
+    """
+    needs_certificate = config.tls.client_certificates == "required"
+    if config.metrics_token_file is None and not needs_certificate:
+        return EVERYBODY
+    return Watchers(config.metrics_token_file, needs_certificate=needs_certificate)
+
+
+class MetricsServer:
+    """Serves the metrics and the state of health. Nothing is listened to before `start`."""
+
+    def __init__(
+        self,
+        pieces: Callable[[], Iterable[bytes]],
+        why_not_ready: Callable[[], Awaitable[str]] = always_ready,
+        watchers: Watchers = EVERYBODY,
+        rocketmq_pieces: Callable[[], Iterable[bytes]] = tuple,
+    ) -> None:
+        """Prepares serving.
+
+        Args:
+            pieces: Makes the metrics' text, anew for each answer.
+            why_not_ready: Returns "" if the replica can be counted on.
+            watchers: Who may read metrics.
+            rocketmq_pieces: As `pieces`, by the names of RocketMQ.
+        """
+        self._pages = {b"/metrics": pieces, b"/metrics/rocketmq": rocketmq_pieces}
+        self._watchers = watchers
+        self._why_not_ready = why_not_ready
+        self._server: asyncio.Server | None = None
+        self._entrance: Entrance | None = None
+        self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
+
+    @property
+    def port(self) -> int:
+        """The port that was bound; 0 before."""
+        return self._server.sockets[0].getsockname()[1] if self._server else 0
+
+    async def start(self, host: str, port: int, entrance: Entrance | None = None) -> None:
+        """Listens.
+
+        Args:
+            host: Address to bind.
+            port: Port to bind; 0 takes a free one.
+            entrance: What connections go through first; None: they speak plain text.
+
+        Raises:
+            ConfigError: The address cannot be bound, or a certificate cannot be used.
+        """
+
+        def make() -> asyncio.StreamReaderProtocol:
+            reader = asyncio.StreamReader(limit=HEAD_BYTES_MAX)
+            return asyncio.StreamReaderProtocol(reader, self._on_connected)
+
+        self._entrance = entrance
+        made: MakeProtocol = make
+        if entrance is not None:
+            made = entrance.protect(
+                make, "metrics", protocols=("http/1.1",), is_balanced=False, asks_itself=True
+            )
+        try:
+            self._server = await asyncio.get_running_loop().create_server(
+                made, plain_host(host), port
+            )
+        except OSError as error:
+            raise ConfigError("metrics_port", port, f"cannot listen: {error}") from error
+
+    async def stop(self) -> None:
+        """Listens no more, and breaks off the answers under way."""
+        if self._server is not None:
+            await close_listener(self._server)
+            self._server = None
+        if self._entrance is not None:
+            await self._entrance.send_away("metrics")
+        if self._open:
+            for writer in self._open.values():
+                writer.transport.abort()
+            await asyncio.wait(list(self._open))
+
+    def _on_connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._open) >= CONNECTIONS_MAX:
+            writer.close()
+            return
+        # Not left to asyncio, which keeps such tasks to itself: `stop` has to end them.
+        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
+        self._open[task] = writer
+        task.add_done_callback(self._open.pop)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            async with asyncio.timeout(REQUEST_S):
+                await self._answer(reader, writer)
+        except (OSError, TimeoutError, EOFError, asyncio.LimitOverrunError) as error:
+            logger.debug("metrics not served: %s", error)
+            writer.transport.abort()  # otherwise it would wait for a peer that does not read
+        finally:
+            writer.close()
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = await reader.readuntil(b"\r\n\r\n")
+        method, _, rest = head.partition(b" ")
+        path = rest.partition(b" ")[0].partition(b"?")[0]
+        if method not in (b"GET", b"HEAD"):
+            status, body = "405 Method Not Allowed", b"only GET\n"
+        elif path in self._pages and (lacking := self._watchers.lacks(head, writer)):
+            status, body = "401 Unauthorized", f"metrics take {lacking}\n".encode()
+        elif path in self._pages:
+            status, body = "200 OK", await self._text(self._pages[path])
+        elif path == b"/live":
+            status, body = "200 OK", b"alive\n"
+        elif path == b"/ready":
+            reason = await self._why_not_ready()
+            status = "503 Service Unavailable" if reason else "200 OK"
+            body = f"{reason or 'ready'}\n".encode()
+        else:
+            status, body = "404 Not Found", b"see /metrics, /live and /ready\n"
+        lines = (
+            f"HTTP/1.1 {status}",
+            f"Content-Type: {CONTENT_TYPE}",
+            f"Content-Length: {len(body)}",
+            "Connection: close",
+            *(["WWW-Authenticate: Bearer"] if status.startswith("401") else []),
+        )
+        writer.write("\r\n".join((*lines, "", "")).encode())
+        if method != b"HEAD":
+            writer.write(body)
+        writer.transport.set_write_buffer_limits(high=0)  # to be drained is to be taken whole
+        await writer.drain()
+
+    async def _text(self, make: Callable[[], Iterable[bytes]]) -> bytes:
+        pieces = []
+        for piece in make():
+            pieces.append(piece)
+            await asyncio.sleep(0)
+        return b"".join(pieces)
+
+
+def _header(head: bytes, name: bytes) -> str:
+    """Returns the value of a request's header, empty if it has none, or several."""
+    lines = [line.partition(b":") for line in head.split(b"\r\n")[1:]]
+    found = [value for key, _, value in lines if key.strip().lower() == name]
+    return found[0].decode("latin-1").strip() if len(found) == 1 else ""

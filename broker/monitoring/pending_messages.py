@@ -1,0 +1,159 @@
+"""Messages that nobody can consume yet: 30092 (timers) and 30093 (open transactions), ours."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from typing import Final, TypeVar
+
+from broker.access.permissions import SEE, SEE_ALL, checks, of_topic
+from broker.context import BrokerContext
+from broker.handler_registry import Place, answers
+from broker.replicated.transaction_table import HalfRow, halves_before, kept_message
+from dledger.codes import RequestCode as Code
+from dledger.errors import OffsetOutOfRangeError
+from dledger.message import Property, decode_stored
+from dledger.remoting.admin_headers import ListTimersHeader
+from dledger.remoting.bodies.backlogs import (
+    HalfInfo,
+    HalfList,
+    TimerInfo,
+    TimerList,
+    encode_waiting,
+)
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+from store.state.timer_table import Timer
+
+SHOWN_MAX: Final = 1000
+LOOKED_AT_MAX: Final = 5000
+LOOKED_AT_BYTES_MAX: Final = 8 * 1024 * 1024
+STEP: Final = 50  # messages decoded in one turn of the event loop
+_ALL: Final = 1 << 62
+
+T = TypeVar("T")
+
+
+class WaitingProcessor:
+    """Shows what waits for its time, or for the end of its transaction. Leader only."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._context = context
+
+    @answers(
+        Code.LIST_TIMERS,
+        at=Place.LEADER,
+        needs=[checks("Sub or Get on the topic; without one lists those that the user may see")],
+    )
+    async def timers(self, connection: Connection, command: Command) -> None:
+        """LIST_TIMERS: delayed messages, the first due first.
+
+        The count of all timers requires Get on the cluster. Other users get the count of the
+        matching timers that they may see.
+        """
+        header = command.header(ListTimersHeader)
+        if header.topic:
+            self._context.require(command, of_topic(header.topic, SEE))
+        store = self._context.store.timers
+        total = store.count()
+        sees_all = self._context.may(command, SEE_ALL)
+        limit = min(max(1, header.count), SHOWN_MAX)
+        if header.unique_key:
+            candidates = store.find(header.unique_key.encode())
+            is_whole = True
+        else:
+            candidates = store.due(_ALL, count_max=LOOKED_AT_MAX, bytes_max=LOOKED_AT_BYTES_MAX)
+            is_whole = len(candidates) >= total
+        found: list[TimerInfo] = []
+        named = header.topic.encode()
+        for part in _parts(candidates):
+            for timer in part:
+                if named not in timer.stored:
+                    continue  # without decoding it
+                info = _timer(timer)
+                if header.topic not in ("", info.topic):
+                    continue
+                if header.unique_key not in ("", info.unique_key):
+                    continue
+                if self._context.may(command, of_topic(info.topic, SEE)):
+                    found.append(info)
+            if sees_all and len(found) > limit:
+                break
+            await asyncio.sleep(0)
+        body = TimerList(
+            timers=found[:limit],
+            total=total if sees_all else len(found),
+            is_total_exact=sees_all or is_whole,
+            is_whole=is_whole and len(found) <= limit,
+        )
+        connection.reply(command, body=encode_waiting(body))
+
+    @answers(
+        Code.LIST_HALVES,
+        at=Place.LEADER,
+        needs=[
+            checks("any user; lists those that the user may see, by Sub or Get on their topics")
+        ],
+    )
+    async def halves(self, connection: Connection, command: Command) -> None:
+        """30093: open transactions, the oldest first."""
+        rows = self._context.store.rows
+        opened = halves_before(rows, _ALL, limit=SHOWN_MAX + 1)
+        found: list[HalfInfo] = []
+        for part in _parts(opened[:SHOWN_MAX]):
+            for half_offset, half in part:
+                info = self._half(half_offset, half)
+                if info is not None and self._context.may(command, of_topic(info.topic, SEE)):
+                    found.append(info)
+            await asyncio.sleep(0)
+        body = HalfList(halves=found, is_whole=len(opened) <= SHOWN_MAX)
+        connection.reply(command, body=encode_waiting(body))
+
+    def _half(self, half_offset: int, half: HalfRow) -> HalfInfo | None:
+        stored: bytes | memoryview | None = kept_message(self._context.store.rows, half_offset)
+        if stored is None:
+            try:
+                stored = self._context.log.read(half.physical_offset, half.size_bytes)
+            except OffsetOutOfRangeError:
+                return None  # it ended meanwhile
+        message = decode_stored(stored, decompress=False)
+        named = message.properties
+        # Times are of the group clock; how long ago is what counts.
+        clock = self._context.clock
+        skew_ms = clock.wall_ms() - self._context.group_clock.now_ms()
+        return HalfInfo(
+            topic=named.get(Property.REAL_TOPIC, ""),
+            producer_group=half.group,
+            stored_ms=half.stored_ms + skew_ms,
+            due_ms=half.due_ms + skew_ms,
+            checks=half.checks,
+            unique_key=message.unique_key,
+            keys=" ".join(message.keys),
+            tags=message.tags,
+            size_bytes=len(message.body),
+        )
+
+
+def _timer(timer: Timer) -> TimerInfo:
+    message = decode_stored(timer.stored, decompress=False)
+    named = message.properties
+    queue_id = named.get(Property.REAL_QUEUE_ID, "")
+    return TimerInfo(
+        topic=named.get(Property.REAL_TOPIC, ""),
+        queue_id=int(queue_id) if queue_id.isascii() and queue_id.isdigit() else 0,
+        deliver_ms=timer.deliver_ms,
+        unique_key=message.unique_key,
+        offset_message_id=message.offset_message_id,
+        keys=" ".join(message.keys),
+        tags=message.tags,
+        size_bytes=len(message.body),
+        stored_ms=message.store_timestamp_ms,
+        reconsume_times=message.reconsume_times,
+        origin_id=named.get(Property.ORIGIN_MESSAGE_ID, ""),
+        origin_topic=named.get(Property.RETRY_TOPIC, ""),
+    )
+
+
+def _parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    for start in range(0, len(items), STEP):
+        yield items[start : start + STEP]

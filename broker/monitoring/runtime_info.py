@@ -1,0 +1,265 @@
+"""What the broker says about itself: 28.
+
+What RocketMQ's exporter, dashboard and `mqadmin` want to know of a broker beside its rates.
+
+They parse each of these values and fail where one is missing. What stands for a thing that does not
+exist here, such as queues of thread pools, is 0.
+"""
+
+from __future__ import annotations
+
+import shutil
+from bisect import bisect_left
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final, Protocol
+
+from broker.access.permissions import GET, on_cluster
+from broker.context import BrokerContext
+from broker.handler_registry import Place, answers
+from broker.replicated.messages_command import stored_at_ms
+from broker.replicated.state_machine import messages_of
+from broker.runtime.client_registry import ClientRegistry
+from broker.runtime.long_polls import LongPolls
+from broker.runtime.quotas import Quotas
+from broker.runtime.statistics import TIME_CLASSES_S, Counters, Meter, Statistics, Times
+from dledger.codes import PROTOCOL_VERSION
+from dledger.codes import RequestCode as Code
+from dledger.model import Role
+from dledger.raft.group_configuration import Member
+from dledger.remoting.bodies import encode_kv_table
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+from dledger.tls.expiry import days_left
+from dledger.version import VERSION
+
+# Upper ends of the classes that tools know, in milliseconds, and how these are called.
+_CLASSES_MS: Final = (0, 10, 50, 100, 200, 500, 1000, 2000, 3000, 4000, 5000, 10_000)
+_CLASS_NAMES: Final = (
+    "<=0ms", "0~10ms", "10~50ms", "50~100ms", "100~200ms", "200~500ms", "500ms~1s",
+    "1~2s", "2~3s", "3~4s", "4~5s", "5~10s", "10s~",
+)  # fmt: skip
+_ENTRIES_LOOKED_AT: Final = 32
+_NOTHING_LIKE_IT: Mapping[str, int] = MappingProxyType(
+    {
+        f"{pool}ThreadPoolQueue{what}": 0
+        for pool in ("send", "pull", "query")
+        for what in ("Size", "Capacity", "HeadWaitTimeMills")
+    }
+    | {
+        "pageCacheLockTimeMills": 0,
+        "dispatchMaxBuffer": 0,
+        "dispatchBehindBytes": 0,
+        "getMessageEntireTimeMax": 0,
+        "remainTransientStoreBufferNumbs": 0,
+    }
+)
+
+
+class RocketmqStatusContext(BrokerContext, Protocol):
+    """What is used here of the broker."""
+
+    statistics: Statistics
+
+
+def status_for_tools(context: RocketmqStatusContext) -> dict[str, object]:
+    """Returns the values by the names that the tools use."""
+    log, statistics = context.log, context.statistics
+    total_bytes, used_bytes, free_bytes = _disk(context)
+    # Log and state lie on one disk. What the system keeps back on it is neither used nor free.
+    used_ratio = round(used_bytes / max(used_bytes + free_bytes, 1), 4)
+    unsynced_bytes = (
+        0 if context.raft.durable_index >= log.last_index else context.raft.pending_bytes
+    )
+    return {
+        **_NOTHING_LIKE_IT,
+        "commitLogDiskRatio": used_ratio,
+        "consumeQueueDiskRatio": used_ratio,
+        "commitLogDirCapacity": (
+            f"Total : {readable_bytes(total_bytes)}, Free : {readable_bytes(free_bytes)}."
+        ),
+        "remainHowManyDataToFlush": readable_bytes(unsynced_bytes),
+        "earliestMessageTimeStamp": _earliest_ms(context),
+        "startAcceptSendRequestTimeStamp": context.boot_ms,
+        "putMessageTimesTotal": max(1, int(statistics.put.messages.times)),
+        "putMessageSizeTotal": int(statistics.put.bytes.amount),
+        "putMessageEntireTimeMax": longest_ms(statistics.put_times),
+        "putMessageDistributeTime": distribution(statistics.put_times),
+    }
+
+
+def readable_bytes(count: int) -> str:
+    """Returns a size as the tools parse it: `512 B`, `1.5 KiB`."""
+    if count < 1024:
+        return f"{count} B"
+    size, unit = float(count), 0
+    while size >= 1024 and unit < 6:
+        size /= 1024
+        unit += 1
+    return f"{size:.1f} {'KMGTPE'[unit - 1]}iB"
+
+
+def distribution(times: Times) -> str:
+    """Returns how many sends took how long, in the tools' classes."""
+    counts = [0] * len(_CLASS_NAMES)
+    for bound_s, count in zip((*TIME_CLASSES_S, float("inf")), times.counts, strict=True):
+        counts[bisect_left(_CLASSES_MS, bound_s * 1000)] += count
+    return " ".join(f"[{name}]:{count}" for name, count in zip(_CLASS_NAMES, counts, strict=True))
+
+
+def longest_ms(times: Times) -> int:
+    """Returns the end of the class in which the longest time lies."""
+    reached = [
+        bound_s for bound_s, count in zip(TIME_CLASSES_S, times.counts, strict=False) if count
+    ]
+    if times.counts[-1]:
+        return int(TIME_CLASSES_S[-1] * 1000)
+    return int(max(reached, default=0) * 1000)
+
+
+def _disk(context: RocketmqStatusContext) -> tuple[int, int, int]:
+    """Returns the size of the data's disk, and how much of it is used and free, in bytes."""
+    try:
+        return shutil.disk_usage(context.config.data_directory)
+    except OSError:
+        used, free = context.log.size_bytes, context.gate.free_bytes
+        return used + free, used, free
+
+
+def _earliest_ms(context: RocketmqStatusContext) -> int:
+    """Returns when the first message in the log was stored; -1 if none is near its beginning."""
+    log = context.log
+    for entry in log.read_entries(log.first_index, _ENTRIES_LOOKED_AT, 1024 * 1024):
+        messages = messages_of(entry.body)
+        if messages is not None:
+            return stored_at_ms(messages)
+    return -1
+
+
+_WINDOWS_S = (10, 60, 600)
+
+
+class RuntimeInfoContext(BrokerContext, Protocol):
+    """What is used here of the broker."""
+
+    clients: ClientRegistry
+    long_polls: LongPolls
+    statistics: Statistics
+    quotas: Quotas
+    counters: Counters
+
+
+class InfoProcessor:
+    """Describes this replica. Any replica answers for itself."""
+
+    def __init__(self, context: RuntimeInfoContext) -> None:
+        self._context = context
+
+    @answers(Code.GET_BROKER_RUNTIME_INFO, at=Place.HERE, needs=[on_cluster(GET)])
+    def runtime_info(self, connection: Connection, command: Command) -> None:
+        """28: a table of texts: the keys mqadmin reads, and ours about the replica."""
+        connection.reply(command, body=encode_kv_table(self._table()))
+
+    def _table(self) -> dict[str, str]:
+        context = self._context
+        raft, log, store = context.raft, context.log, context.store
+        counters = context.counters
+        long_polls = context.long_polls.statistics()
+        clients = context.clients.statistics()
+        leader = context.address_of(raft.leader_id)
+        now_ms = context.clock.wall_ms()
+        certificate_days = days_left(context.config.tls)
+        values: dict[str, object] = {
+            "brokerVersionDesc": "dledger",
+            "brokerVersion": PROTOCOL_VERSION,
+            "brokerActive": raft.is_serving,
+            "brokerRole": "SYNC_MASTER" if raft.role is Role.LEADER else "SLAVE",
+            "bootTimestamp": context.boot_ms,
+            "wallClockMs": now_ms,
+            "runtime": f"[ {(now_ms - context.boot_ms) // 1000} seconds ]",
+            **self._rates(),
+            **status_for_tools(context),
+            "diskFreeBytes": context.gate.free_bytes,
+            "commitLogMinOffset": log.offset_min,
+            "commitLogMaxOffset": log.offset_end,
+            "replicaId": context.config.replica_id,
+            "raftRole": raft.role.value,
+            "raftTerm": raft.term,
+            "raftMembers": ";".join(
+                f"{member.id}={member.address}" for member in raft.configuration.members
+            ),
+            "programVersion": VERSION,
+            "programLevel": raft.identity.level,
+            "groupLevel": store.level,
+            "raftLeader": raft.leader_id or "",
+            "raftLeaderAddress": leader or "",
+            "raftServing": raft.is_serving,
+            "raftAddress": context.config.replica.raft_address,
+            "grpcAddress": context.grpc_address,
+            "raftMember": _membership(context.member),
+            "raftIncarnation": raft.identity.incarnation,
+            "raftConfigurationIndex": raft.configuration.index,
+            "raftVoters": ";".join(raft.configuration.voters),
+            "raftLearners": ";".join(raft.configuration.learners),
+            "raftPendingBytes": raft.pending_bytes,
+            "commitIndex": raft.commit_index,
+            "appliedIndex": raft.applied_index,
+            "durableIndex": raft.durable_index,
+            "logBytes": log.size_bytes,
+            "retainedOffset": store.retained_offset,
+            "diskFull": context.gate.is_disk_full,
+            "roomToLead": context.gate.has_room_to_lead,
+            "certificateDaysLeft": "" if certificate_days is None else certificate_days,
+            "pid": context.pid,
+            "topicCount": len(store.topics),
+            "groupCount": len(store.groups),
+            "parkedPulls": long_polls.parked_count,
+            "consumerGroupsOnline": clients.consumer_group_count,
+            "forwarded": counters.forwarded,
+            "deduplicated": counters.deduplicated,
+            "quotaRefused": context.quotas.refused,
+            "subscriptionDifferences": len(context.clients.differences()),
+        }
+        return {name: _text(value) for name, value in values.items()}
+
+    def _rates(self) -> dict[str, object]:
+        statistics, now_s = self._context.statistics, self._context.clock.monotonic()
+
+        def rates(*meters: Meter) -> str:
+            per_second = [
+                sum(meter.last(now_s, window_s).per_second for meter in meters)
+                for window_s in _WINDOWS_S
+            ]
+            return " ".join(f"{rate:.2f}" for rate in per_second)
+
+        put, got = statistics.put.messages, statistics.got.messages
+        transferred = rates(got)
+        return {
+            "putTps": rates(put),
+            "getTransferredTps": transferred,
+            # As releases before 5.0 spell it.
+            "getTransferedTps": transferred,
+            "getFoundTps": transferred,
+            "getMissTps": rates(statistics.missed.messages),
+            "getTotalTps": rates(got, statistics.missed.messages),
+            "msgPutTotalYesterdayMorning": statistics.put_days.yesterday_morning,
+            "msgPutTotalTodayMorning": statistics.put_days.today_morning,
+            "msgPutTotalTodayNow": int(put.amount),
+            "msgGetTotalYesterdayMorning": statistics.got_days.yesterday_morning,
+            "msgGetTotalTodayMorning": statistics.got_days.today_morning,
+            "msgGetTotalTodayNow": int(got.amount),
+            "pulls": got.times + statistics.missed.messages.times,
+            "pullsFound": got.times,
+            "putMessageAverageSize": round(statistics.put.bytes.amount / max(1, put.amount), 1),
+            "putLatencyMillis": round(statistics.put.seconds.minute(now_s).per_time * 1000, 3),
+        }
+
+
+def _membership(member: Member | None) -> str:
+    if member is None:
+        return "none"
+    return "voter" if member.is_voter else "learner"
+
+
+def _text(value: object) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)

@@ -1,0 +1,349 @@
+"""ACK_MESSAGE (200051), BATCH_ACK_MESSAGE (200151) and CHANGE_MESSAGE_INVISIBLETIME (200053).
+
+Serving leader only. A handle that is no longer the message's newest is answered with 208
+(NO_MESSAGE), which clients take for "does not exist". Acknowledging what is done already succeeds.
+
+Source: RocketMQ `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`. We differ: a stale handle is
+refused; there it is accepted and has no effect.
+
+BURY_POPPED (30071): a consumer gives up a message that it has. Serving leader only.
+
+The message goes to the dead letters of its group and is done with, by one entry. Asking again for
+what is done succeeds, as with acknowledgements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from struct import Struct
+from typing import Final
+
+from msgspec import field
+
+from broker import names
+from broker.access.permissions import ACKS_IN_BODY, SUB, on_group, on_topic
+from broker.context import BrokerContext
+from broker.handler_registry import Place, answers, settle
+from broker.pop.dead_letters import PopDeadLetters
+from broker.pop.handler import INVISIBLE_MAX_MS
+from broker.pop.pending_acks import PopAcks, UnderWay
+from broker.pop.selection import Dead
+from broker.replicated.commands import encode_entry
+from broker.replicated.pop_commands import Ack, Acked, Change, ChangeVisibility
+from broker.replicated.pop_table import (
+    SPAN_MAX,
+    RunKey,
+    are_done,
+    offsets_of,
+    pack_bits,
+    queue_key,
+    run_row,
+    unpack_bits,
+)
+from dledger.codes import EXT_PATIENCE_MS, RETRY_PREFIX, ResponseCode
+from dledger.codes import RequestCode as Code
+from dledger.errors import (
+    DLedgerError,
+    FlowControlError,
+    InvalidParameterError,
+    InvariantError,
+    RequestError,
+    TopicNotFoundError,
+)
+from dledger.message import NORMAL_MARK, ORDER_REVIVE_QUEUE, ReceiptHandle, decode_receipt
+from dledger.remoting.bodies.pop import BatchAckEntry, decode_batch_ack
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import Int32, to_ext
+from dledger.remoting.pop_headers import (
+    AckMessageHeader,
+    ChangeInvisibleTimeHeader,
+    ChangeInvisibleTimeResponse,
+)
+from dledger.remoting.server import Connection
+
+PATIENCE_MAX_MS: Final = 200
+
+
+class StaleHandleError(RequestError):
+    """The message was given out again, or is done with. Nothing was done."""
+
+    response_code = ResponseCode.NO_MESSAGE
+
+
+class PartlyAcknowledgedError(RequestError):
+    """Of a batch, some messages are acknowledged and others are not, for the reason given."""
+
+    definite = False
+
+    def __init__(self, ended: int, count: int, reason: DLedgerError) -> None:
+        super().__init__(f"{ended} of {count} handles are acknowledged, not all: {reason}")
+        self.response_code = reason.response_code  # type: ignore[misc]
+
+
+class PopAckProcessor:
+    """Ends and prolongs what was given out."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        acks: PopAcks,
+        dead_letters: PopDeadLetters,
+        under_way: UnderWay,
+        *,
+        on_acknowledged: Callable[[str], None],
+        on_visibility: Callable[[str], None],
+        redirect: Callable[[Connection, Command], None],
+    ) -> None:
+        """Prepares the processor.
+
+        Args:
+            context: The broker's parts.
+            acks: Gathers acknowledgements.
+            dead_letters: What must not be acknowledged any more.
+            under_way: Gets what is changed.
+            on_acknowledged: Called with a topic of which less is out than before.
+            on_visibility: Called with a topic of which more can be popped than before.
+            redirect: Takes a request that had no effect because this replica stopped leading.
+        """
+        self._context = context
+        self._acks = acks
+        self._dead_letters = dead_letters
+        self._under_way = under_way
+        self._on_acknowledged = on_acknowledged
+        self._on_visibility = on_visibility
+        self._redirect = redirect
+
+    @answers(Code.ACK_MESSAGE, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    def ack(self, connection: Connection, command: Command) -> None:
+        """200051: one message is processed.
+
+        Raises:
+            DLedgerError: Refused; nothing was proposed.
+
+        Durability: when answered with success, committed on a majority.
+        """
+        header = command.header(AckMessageHeader)
+        handle = decode_receipt(header.handle, header.queue_offset)
+        bits = pack_bits(1 << _place(handle, header.queue_offset))
+        ack = self._checked(
+            header.consumer_group,
+            header.topic,
+            header.queue_id,
+            RunKey(handle.start, handle.pop_ms),
+            bits,
+        )
+        self._add(connection, command, [ack], order=handle.revive_queue == ORDER_REVIVE_QUEUE)
+
+    @answers(Code.BATCH_ACK_MESSAGE, at=Place.LEADER, needs=[ACKS_IN_BODY])
+    def batch_ack(self, connection: Connection, command: Command) -> None:
+        """200151: several are; success only if none of their handles is stale.
+
+        Raises:
+            DLedgerError: Refused; nothing was proposed.
+
+        Durability: as `ack`. Who is patient may wait for the answer a little longer.
+        """
+        body = decode_batch_ack(command.body)
+        if not body.acks:
+            raise InvalidParameterError("a batch of no acknowledgements")
+        acks = [self._of_entry(entry) for entry in body.acks]
+        order = any(entry.revive_queue == ORDER_REVIVE_QUEUE for entry in body.acks)
+        patience = command.ext.get(EXT_PATIENCE_MS, "")
+        patience_ms = int(patience) if patience.isascii() and patience.isdigit() else 0
+        patience_s = min(patience_ms, PATIENCE_MAX_MS) / 1000
+        self._add(connection, command, acks, order=order, patience_s=patience_s)
+
+    @answers(
+        Code.CHANGE_MESSAGE_INVISIBLETIME, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)]
+    )
+    def change(self, connection: Connection, command: Command) -> None:
+        """200053: sets anew for how long a message is out; its handle is another one then."""
+        header = command.header(ChangeInvisibleTimeHeader)
+        if not 0 <= header.invisible_ms <= INVISIBLE_MAX_MS:
+            raise InvalidParameterError(f"invisibleTime must lie in 0..{INVISIBLE_MAX_MS} ms")
+        handle = decode_receipt(header.handle, header.queue_offset)
+        _place(handle, header.queue_offset)
+        key = RunKey(handle.start, handle.pop_ms)
+        # Checked like an acknowledgement of the same message.
+        self._checked(header.consumer_group, header.topic, header.queue_id, key, b"\1")
+        place = (header.consumer_group, header.topic, header.queue_id, header.queue_offset)
+        if self._dead_letters.is_under_way(place):
+            raise StaleHandleError("the message is being moved to the dead letters")
+        self._context.gate.check()
+        changed = Change(*place[:3], key, header.queue_offset, header.invisible_ms)
+        now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.stamp_ms()
+        command_bytes = encode_entry(ChangeVisibility(now_ms, [changed], group_ms))
+
+        def done(result: object, error: DLedgerError | None) -> None:
+            self._under_way.end([place], error)
+            if error is not None:
+                self._fail(connection, command, error)
+                return
+            if not isinstance(result, tuple):
+                raise InvariantError(f"changing visibility returned {result!r}")
+            if not result[0]:
+                self._fail(connection, command, StaleHandleError("the receipt handle has expired"))
+                return
+            answer = ChangeInvisibleTimeResponse(
+                pop_ms=result[0],
+                invisible_ms=header.invisible_ms,
+                revive_queue=handle.revive_queue,
+            )
+            connection.reply(command, 0, to_ext(answer))
+            self._on_visibility(header.topic)
+
+        self._under_way.begin([place])
+        try:
+            self._context.raft.propose(command_bytes, done)
+        except DLedgerError:
+            self._under_way.end([place])
+            raise
+
+    # --- inside ---------------------------------------------------------------------------------
+
+    def _add(
+        self,
+        connection: Connection,
+        command: Command,
+        acks: Sequence[Ack],
+        *,
+        order: bool,
+        patience_s: float = 0.0,
+    ) -> None:
+        left, ended = len(acks), 0
+        worst: DLedgerError | None = None
+
+        def done(acked: Acked | None, error: DLedgerError | None) -> None:
+            nonlocal left, worst, ended
+            left -= 1
+            ended += acked is Acked.DONE
+            if error is None and acked is Acked.STALE:
+                error = StaleHandleError("the receipt handle has expired or is unknown")
+            if error is not None and (worst is None or not error.definite):
+                worst = error
+            if left:
+                return
+            if worst is None:
+                connection.reply(command)
+            elif ended and worst.definite:
+                connection.reply_error(command, PartlyAcknowledgedError(ended, len(acks), worst))
+            else:
+                self._fail(connection, command, worst)
+            notify = self._on_visibility if order else self._on_acknowledged
+            for topic in dict.fromkeys(ack.topic for ack in acks):
+                notify(topic)
+
+        for ack in acks:
+            try:
+                self._acks.add(ack, done, patience_s)
+            except DLedgerError as refused:
+                done(None, refused)
+
+    def _of_entry(self, entry: BatchAckEntry) -> Ack:
+        bits = pack_bits(unpack_bits(entry.bitmap()))
+        topic = entry.topic
+        if entry.retry_mark != NORMAL_MARK and not topic.startswith(RETRY_PREFIX):
+            topic = names.retry_topic(entry.group)
+        if min(entry.start, entry.pop_ms, entry.queue_id) < 0 or not bits:
+            raise InvalidParameterError("a number of an acknowledgement is out of range")
+        key = RunKey(entry.start, entry.pop_ms)
+        return self._checked(entry.group, topic, entry.queue_id, key, bits)
+
+    def _checked(self, group: str, topic: str, queue_id: int, key: RunKey, bits: bytes) -> Ack:
+        if self._context.store.topic(topic) is None:
+            raise TopicNotFoundError(f"topic {topic} does not exist")
+        if not 0 < len(group.encode()) <= 255 or not 0 <= queue_id < 1 << 31:
+            raise InvalidParameterError(f"group {group[:64]!r} or queue {queue_id} is out of range")
+        if len(bits) > SPAN_MAX // 8 or key.start >= 1 << 62 or key.pop_ms >= 1 << 62:
+            raise InvalidParameterError("the handle is out of range")
+        for offset in offsets_of(key.start, unpack_bits(bits)):
+            if self._dead_letters.is_under_way((group, topic, queue_id, offset)):
+                raise StaleHandleError("the message is being moved to the dead letters")
+        return Ack(group, topic, queue_id, key, bits)
+
+    def _fail(self, connection: Connection, command: Command, error: DLedgerError) -> None:
+        settle(connection, command, error, self._redirect)
+
+
+def _place(handle: ReceiptHandle, queue_offset: int) -> int:
+    place = queue_offset - handle.start
+    if not 0 <= place < SPAN_MAX:
+        raise InvalidParameterError(f"offset {queue_offset} does not belong to the handle")
+    return place
+
+
+REJECTED_REASON: Final = "given up by its consumer"
+# A message whose time is over sooner may be somebody else's before it is stored: it comes again.
+ROOM_MS: Final = 5000
+_UNIT: Final = Struct(">qiq")
+
+
+class BuryHeader(AckMessageHeader, kw_only=True):
+    """BURY_POPPED: an acknowledgement, and how often the consumer says it has tried."""
+
+    attempts: Int32 = field(name="attempts", default=0)
+
+
+class PopBurials:
+    """Buries what consumers give up."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        dead_letters: PopDeadLetters,
+        *,
+        redirect: Callable[[Connection, Command], None],
+    ) -> None:
+        """Prepares the processor; `redirect` takes what this replica no longer leads for."""
+        self._context = context
+        self._dead_letters = dead_letters
+        self._redirect = redirect
+
+    @answers(Code.BURY_POPPED, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
+    async def bury(self, connection: Connection, command: Command) -> None:
+        """30071: makes a dead letter of a message.
+
+        Raises:
+            DLedgerError: Refused; nothing was done.
+
+        Durability: when answered with success, committed on a majority.
+        """
+        header = command.header(BuryHeader)
+        self._context.gate.check()
+        dead = self._find(header)
+        if dead is None:
+            # A leader that was replaced would not know that it was given out again.
+            await self._context.raft.read_barrier()
+            dead = self._find(header)
+        if dead is None:
+            connection.reply(command)
+            return
+
+        def done(error: DLedgerError | None) -> None:
+            settle(connection, command, error, self._redirect)
+
+        place = (header.consumer_group, header.topic, header.queue_id)
+        if not self._dead_letters.bury(*place, dead, done):
+            raise FlowControlError("another request for this message is in progress; try again")
+
+    def _find(self, header: BuryHeader) -> Dead | None:
+        """Returns the message that a handle names, None if it is done with."""
+        store, offset = self._context.store, header.queue_offset
+        topic = store.topic(header.topic)
+        if topic is None:
+            raise TopicNotFoundError(f"topic {header.topic} does not exist")
+        handle = decode_receipt(header.handle, offset)
+        key = RunKey(handle.start, handle.pop_ms)
+        queue = queue_key(header.consumer_group, topic.topic_id, header.queue_id)
+        run = run_row(store.rows, queue, key)
+        if run is not None and run.until_ms < self._context.group_clock.now_ms() + ROOM_MS:
+            raise StaleHandleError("the message is about to be delivered again")
+        for deliveries, bits in () if run is None else run.tallies():
+            if offset >= key.start and bits >> offset - key.start & 1:
+                unit = store.read_unit_bytes(topic.topic_id, header.queue_id, offset, 1)
+                at, size_bytes, _ = _UNIT.unpack(unit)
+                times = max(deliveries, header.attempts)
+                return Dead(key, offset, at, size_bytes, times, REJECTED_REASON)
+        if are_done(store.rows, queue, offset, 1):
+            return None
+        raise StaleHandleError("the receipt handle has expired or is unknown")

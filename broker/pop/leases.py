@@ -1,0 +1,250 @@
+"""KEEP_POPPED (30070): messages that stay with a consumer for as long as it lives. Leader only.
+
+Each replica knows the consumers that are connected to it, and reports them: who lives, what has
+arrived at them, who is gone. The leader makes entries of that (`broker.replicated.pop_leases`), and
+ends the holds of those from whom nothing is heard any more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+
+from broker.access.permissions import SERVERS
+from broker.context import FATAL_ERRORS, BrokerContext
+from broker.handler_registry import Place, answers, settle
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.replicated.pop_leases import (
+    HOLDERS_PER_COMMAND_MAX,
+    RUNS_PER_COMMAND_MAX,
+    EndedHold,
+    EndHolds,
+    HeldRun,
+    Hold,
+    HoldRuns,
+    all_holds,
+    hold_row,
+    holder_of,
+)
+from dledger.codes import RequestCode as Code
+from dledger.errors import DLedgerError, InvalidParameterError
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+
+logger = logging.getLogger(__name__)
+
+# A consumer from whom nothing was heard for so long is gone. Official clients say something every
+# 10 s, some every 30 s.
+SILENCE_MAX_MS: Final = 45_000
+# What consumers get whose time was over while nobody led: time to say something.
+GRACE_MS: Final = 12_000
+_RETRY_MS: Final = 1000
+
+_ClientId = Annotated[str, msgspec.Meta(min_length=1, max_length=1024)]
+
+
+class Living(msgspec.Struct, frozen=True, array_like=True):
+    """A consumer that was heard of; `runs`: what has arrived at it since the last report."""
+
+    client_id: _ClientId
+    runs: list[HeldRun] = []
+
+
+class Gone(msgspec.Struct, frozen=True, array_like=True):
+    """A consumer that is gone, or (not `is_certain`) has gone over to another replica."""
+
+    client_id: _ClientId
+    is_certain: bool
+
+
+class HolderReport(msgspec.Struct, frozen=True, array_like=True):
+    """What a replica knows of its consumers.
+
+    Attributes:
+        replica: Whose report it is.
+        living: Consumers that were heard of.
+        gone: Consumers that were connected there, and are no longer.
+        returned: What was given out and did not arrive, or whose consumer is gone.
+    """
+
+    replica: str
+    living: Annotated[list[Living], msgspec.Meta(max_length=HOLDERS_PER_COMMAND_MAX)] = []
+    gone: Annotated[list[Gone], msgspec.Meta(max_length=HOLDERS_PER_COMMAND_MAX)] = []
+    returned: Annotated[list[HeldRun], msgspec.Meta(max_length=RUNS_PER_COMMAND_MAX)] = []
+
+
+encode_report = msgspec.msgpack.Encoder().encode
+_decode_report = msgspec.msgpack.Decoder(HolderReport).decode
+
+
+class PopHolds:
+    """Keeps messages for living consumers. Satisfies `RaftListener`. Loop only."""
+
+    def __init__(
+        self,
+        context: BrokerContext,
+        *,
+        on_visibility: Callable[[str], None],
+        redirect: Callable[[Connection, Command], None],
+    ) -> None:
+        """Prepares it.
+
+        Args:
+            context: The broker's parts.
+            on_visibility: Called with a topic of which more can be popped than before.
+            redirect: Takes a request that had no effect because this replica stopped leading.
+        """
+        self._context = context
+        self._on_visibility = on_visibility
+        self._redirect = redirect
+        self._timer: asyncio.TimerHandle | None = None
+
+    @answers(Code.KEEP_POPPED, at=Place.LEADER, needs=[SERVERS])
+    def report(self, connection: Connection, command: Command) -> None:
+        """30070: takes a replica's report. Answered once it is committed; it may be repeated.
+
+        Raises:
+            DLedgerError: Refused.
+        """
+        try:
+            report = _decode_report(command.body)
+        except msgspec.DecodeError as error:
+            raise InvalidParameterError(f"malformed report of consumers: {error}") from error
+
+        def taken(error: DLedgerError | None) -> None:
+            settle(connection, command, error, self._redirect)
+
+        self.take(report, taken)
+
+    def take(self, report: HolderReport, callback: Callable[[DLedgerError | None], None]) -> None:
+        """Takes a report; `callback` is told once that it is committed, or why it is not.
+
+        Raises:
+            DLedgerError: Refused.
+        """
+        self._context.gate.check()
+        commands = self._commands(report)
+        left = len(commands)
+        worst: DLedgerError | None = None
+
+        def done(error: DLedgerError | None) -> None:
+            nonlocal left, worst
+            left -= 1
+            worst = worst or error
+            if not left:
+                callback(worst)
+
+        for each in commands:
+            self._propose(each, done)
+        if not commands:
+            callback(None)
+
+    def _commands(self, report: HolderReport) -> list[HoldRuns | EndHolds]:
+        store, now_ms = self._context.store, self._context.group_clock.now_ms()
+        if store.level < Level.SECOND_RELEASE:
+            return []  # popped messages come again when their time is over
+        commands: list[HoldRuns | EndHolds] = []
+        if report.living:
+            until_ms = now_ms + SILENCE_MAX_MS
+            holds = [
+                Hold(holder_of(living.client_id), report.replica, until_ms, living.runs)
+                for living in report.living
+            ]
+            commands.append(self._hold(holds))
+        ended = []
+        for gone in report.gone:
+            holder = holder_of(gone.client_id)
+            row = hold_row(store.rows, holder)
+            if row is not None and (gone.is_certain or row.seen_by == report.replica):
+                ended.append(EndedHold(holder, row.until_ms))
+        # Also without a hold that is known here: a leader that was replaced may not know it.
+        if report.gone or report.returned:
+            commands.append(EndHolds(now_ms, ended, report.returned))
+        return commands
+
+    def _hold(self, holds: list[Hold]) -> HoldRuns:
+        longest_ms = int(self._context.config.timing.hold_max_s * 1000)
+        return HoldRuns(longest_ms, holds, self._context.group_clock.stamp_ms())
+
+    def _propose(
+        self, command: HoldRuns | EndHolds, callback: Callable[[DLedgerError | None], None]
+    ) -> None:
+        def done(result: object, error: DLedgerError | None) -> None:
+            if error is None and isinstance(command, EndHolds) and isinstance(result, tuple):
+                for topic_id in result:
+                    topic = self._context.store.topic_by_id(topic_id)
+                    if topic is not None:
+                        self._on_visibility(topic.name)
+            elif error is None:
+                self._arm(SILENCE_MAX_MS)
+            callback(error)
+
+        try:
+            self._context.raft.propose(encode_entry(command), done)
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            callback(error)
+
+    # --- silence --------------------------------------------------------------------------------
+
+    def on_serving(self, term: int) -> None:
+        """Goes on with the holds there are.
+
+        Whose time was over while nobody led could not say anything. Such a consumer gets a little
+        more, by an entry: so it gets that once, however often leaders change.
+        """
+        now_ms = self._context.group_clock.now_ms()
+        holds = all_holds(self._context.store.rows)
+        late = [
+            Hold(holder, row.seen_by, now_ms + GRACE_MS)
+            for holder, row in holds
+            if row.until_ms <= now_ms
+        ]
+        for at in range(0, len(late), HOLDERS_PER_COMMAND_MAX):
+            self._propose(self._hold(late[at : at + HOLDERS_PER_COMMAND_MAX]), _ignore)
+        waits_ms = [row.until_ms - now_ms for _, row in holds]
+        if waits_ms:
+            self._arm(min(GRACE_MS if wait_ms <= 0 else wait_ms for wait_ms in waits_ms))
+
+    def on_stopped_serving(self) -> None:
+        """Leaves the holds to the next leader."""
+        self.close()
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Does nothing."""
+
+    def close(self) -> None:
+        """Ends no more holds."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _arm(self, wait_ms: int) -> None:
+        if self._timer is None and self._context.raft.is_serving:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(wait_ms / 1000, self._look)
+
+    def _look(self) -> None:
+        """Ends the holds of those who have been silent for too long."""
+        self._timer = None
+        now_ms = self._context.group_clock.now_ms()
+        holds = all_holds(self._context.store.rows)
+        over = [EndedHold(holder, row.until_ms) for holder, row in holds if row.until_ms <= now_ms]
+        if over:
+            logger.info(
+                "consumers are silent, their messages are delivered again: count=%d", len(over)
+            )
+            command = EndHolds(now_ms, over[:HOLDERS_PER_COMMAND_MAX])
+            self._propose(command, lambda error: self._arm(0 if error is None else _RETRY_MS))
+        elif holds:
+            self._arm(min(row.until_ms for _, row in holds) - now_ms)
+
+
+def _ignore(_error: DLedgerError | None) -> None:
+    """Does nothing: the next look will do."""

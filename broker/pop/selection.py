@@ -1,0 +1,351 @@
+"""What a pop takes of a queue: the leader's choice, from applied state. Pure but for reading.
+
+First what is visible again, then what was never given out. What one answer holds of one queue is
+one run, for a client makes its handles from one start for each queue.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from struct import Struct
+from typing import Final, NamedTuple, Protocol
+
+from broker.filters.tags import TagCodes
+from broker.replicated.feature_levels import Level
+from broker.replicated.pop_commands import Part, Pick
+from broker.replicated.pop_table import (
+    SPAN_MAX,
+    QueueRow,
+    RunKey,
+    offsets_of,
+    pack_bits,
+    queue_key,
+    queue_row,
+    run_row,
+    runs_by_time,
+    valid_cursor,
+)
+from dledger.model import TopicConfig
+from store.state.feature_tables import RowReader
+
+# Runs of one queue that may be out; beyond, only what comes again is given out.
+RUNS_MAX: Final = 16_384
+RUNS_SEEN_MAX: Final = 64
+CANDIDATES_MAX: Final = 2048
+UNITS_SCANNED_MAX: Final = 4096
+MESSAGES_TESTED_MAX: Final = 512
+_UNIT = Struct(">qiq")
+
+Test = Callable[[int, int], bool]
+
+
+class State(Protocol):
+    """What is read of the store."""
+
+    @property
+    def level(self) -> int:
+        """What commands mean in this group."""
+        ...
+
+    @property
+    def rows(self) -> RowReader:
+        """The tables of features."""
+        ...
+
+    def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
+        """Returns the first queue offset held and the next one to be given."""
+        ...
+
+    def read_unit_bytes(self, topic_id: int, queue_id: int, start: int, count: int) -> bytes:
+        """Returns packed ConsumeQueue units."""
+        ...
+
+    def consumer_offset(self, group: str, topic: str, queue_id: int) -> int | None:
+        """Returns a group's offset, or None."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Wish:
+    """What a pop asks for.
+
+    Attributes:
+        group: Consumer group.
+        codes: Tag hashes that pass; None: all.
+        test: What else a message must pass.
+        order: Nothing while earlier messages of the queue are out.
+        attempt_id: A pop in order that names the same one as the last gets the same again.
+        deliveries_max: How often a message may be given out, given how often it had failed before
+            it came to this queue; None: without end.
+    """
+
+    group: str
+    codes: TagCodes = None
+    test: Test | None = None
+    order: bool = False
+    attempt_id: str = ""
+    deliveries_max: Callable[[int, int], int | None] = lambda _at, _size: None
+
+
+class Chosen(NamedTuple):
+    """A message to be given out; `earlier`: how often it was before."""
+
+    offset: int
+    physical_offset: int
+    size_bytes: int
+    earlier: int = 0
+
+
+class _Candidate(NamedTuple):
+    """A message that is visible again; None in place of one that is gone or not wanted."""
+
+    key: RunKey
+    offset: int
+    chosen: Chosen | None
+
+
+class Dead(NamedTuple):
+    """A message that was given out too often, or (`reason`) that its consumer gives up."""
+
+    key: RunKey
+    offset: int
+    physical_offset: int
+    size_bytes: int
+    deliveries: int
+    reason: str = ""
+
+
+@dataclass(slots=True)
+class Choice:
+    """What a pop takes of one queue.
+
+    Attributes:
+        part: For the command; None if nothing changes.
+        messages: To be given out.
+        dead: Found on the way.
+        rest: Messages behind those taken.
+        visible_ms: When something that is out now is visible again; None: nothing is.
+        skipped: Messages looked at and not wanted.
+        is_full: So much is out that nothing new is given out.
+        is_unfinished: Nothing was found, but not everything was looked at.
+    """
+
+    part: Part | None = None
+    messages: list[Chosen] = field(default_factory=list)
+    dead: list[Dead] = field(default_factory=list)
+    rest: int = 0
+    visible_ms: int | None = None
+    skipped: int = 0
+    is_full: bool = False
+    is_unfinished: bool = False
+
+
+class _Basket:
+    """The run that a choice makes: so many messages and bytes, close to each other."""
+
+    def __init__(self, count_max: int, bytes_max: int) -> None:
+        self.messages: list[Chosen] = []
+        self.taken: dict[RunKey, int] = {}
+        self.dropped: dict[RunKey, int] = {}
+        self.count_left = count_max
+        self._bytes_left = bytes_max
+        self._low = self._high = -1
+
+    def reaches(self, offset: int) -> bool:
+        """Whether a message of this offset or a higher one may have room."""
+        return not self.messages or (self.count_left > 0 and offset - self._low < SPAN_MAX)
+
+    def put(self, message: Chosen) -> bool:
+        """Takes a message in, if there is room; for the first there is, whatever its size."""
+        offset = message.offset
+        if not self.messages:
+            self._low = self._high = offset
+        low, high = min(self._low, offset), max(self._high, offset)
+        self._bytes_left -= message.size_bytes
+        if self.messages and (
+            self._bytes_left < 0 or self.count_left < 1 or high - low >= SPAN_MAX
+        ):
+            self.count_left = 0
+            return False
+        self._low, self._high = low, high
+        self.messages.append(message)
+        self.count_left -= 1
+        return True
+
+
+class QueueView:
+    """One group's view of one queue, at one moment."""
+
+    def __init__(
+        self,
+        state: State,
+        wish: Wish,
+        topic: TopicConfig,
+        queue_id: int,
+        first_offset: Callable[[], int],
+    ) -> None:
+        """Reads the group's place in the queue.
+
+        Args:
+            state: The store.
+            wish: What is asked for.
+            topic, queue_id: The queue.
+            first_offset: Where a group begins that has no offset in the queue.
+        """
+        self._state = state
+        self._is_new = state.level >= Level.SECOND_RELEASE
+        self._wish = wish
+        self._topic = topic
+        self._queue_id = queue_id
+        self._key = queue_key(wish.group, topic.topic_id, queue_id)
+        self._row: QueueRow | None = queue_row(state.rows, self._key)
+        stored = state.consumer_offset(wish.group, topic.name, queue_id)
+        self._stored = -1 if stored is None else stored
+        self._seen = valid_cursor(self._row, self._stored)
+        self._run_count = 0 if self._row is None or self._seen < 0 else self._row.run_count
+        self._min, self.offset_max = state.queue_bounds(topic.topic_id, queue_id)
+        begin = first_offset() if self._stored < 0 else self._stored
+        self._begin = begin if self._seen < 0 else 0
+        self.cursor = begin if self._seen < 0 else self._seen
+
+    def choose(self, now_ms: int, *, count_max: int, bytes_max: int) -> Choice:
+        """Returns what a pop takes: at most so many messages and, but for one, bytes."""
+        choice, basket = Choice(), _Basket(count_max, bytes_max)
+        stop = self.cursor
+        if self._seen < 0 or self._come_again(choice, basket, now_ms):
+            choice.is_full = self._run_count >= RUNS_MAX
+            if not choice.is_full and basket.reaches(self.cursor):
+                stop = self._take_new(choice, basket)
+        choice.messages = sorted(basket.messages)
+        choice.rest = max(0, self.offset_max - stop)
+        if choice.messages or basket.dropped or stop > self.cursor or self._seen < 0:
+            choice.part = self._part(choice.messages, stop, basket)
+        choice.is_unfinished = not choice.messages and (
+            bool(basket.dropped) or (stop > self.cursor and choice.rest > 0)
+        )
+        return choice
+
+    # --- what comes again -----------------------------------------------------------------------
+
+    def _come_again(self, choice: Choice, basket: _Basket, now_ms: int) -> bool:
+        """Takes what is visible again; returns whether what is new may come with it."""
+        order = self._wish.order
+        limit = self._run_count if order else RUNS_SEEN_MAX
+        runs = runs_by_time(self._state.rows, self._key, limit)
+        later = [until_ms for until_ms, _ in runs if until_ms > now_ms]
+        choice.visible_ms = min(later, default=None)
+        repeats = order and self._repeats()
+        if later and order and not repeats:
+            return False
+        visible = [key for until_ms, key in runs if until_ms <= now_ms or repeats]
+        # To repeat an attempt is not to give out once more.
+        candidates: Iterable[_Candidate] = self._candidates(visible, repeats and self._is_new)
+        if order:
+            candidates = sorted(candidates, key=lambda candidate: candidate.offset)
+        else:
+            candidates = itertools.islice(candidates, CANDIDATES_MAX)
+        for key, offset, chosen in candidates:
+            if not basket.count_left:
+                return False
+            bit = 1 << offset - key.start
+            if chosen is None:
+                basket.dropped[key] = basket.dropped.get(key, 0) | bit
+            elif self._is_dead(chosen):
+                choice.dead.append(Dead(key, *chosen))
+                if order:
+                    return False  # nothing behind it may come before it
+            elif self._goes_with(basket.messages, chosen):
+                if not basket.put(chosen):
+                    return False
+                basket.taken[key] = basket.taken.get(key, 0) | bit
+            elif order:
+                return False
+        return self._is_new or not basket.messages
+
+    def _repeats(self) -> bool:
+        attempt_id = self._wish.attempt_id
+        return bool(attempt_id) and self._row is not None and self._row.attempt_id == attempt_id
+
+    def _goes_with(self, messages: list[Chosen], chosen: Chosen) -> bool:
+        """Whether a run may hold a message as well: at first those given out as often only."""
+        return self._is_new or not messages or messages[0].earlier == chosen.earlier
+
+    def _is_dead(self, chosen: Chosen) -> bool:
+        limit = self._wish.deliveries_max(chosen.physical_offset, chosen.size_bytes)
+        return limit is not None and chosen.earlier >= limit
+
+    def _candidates(self, keys: list[RunKey], is_repeated: bool) -> Iterator[_Candidate]:
+        """Yields the messages of runs, read as they are needed."""
+        for key in keys:
+            run = run_row(self._state.rows, self._key, key)
+            for deliveries, bits in () if run is None else run.tallies():
+                for offset, chosen in self._read(key.start, bits):
+                    if chosen is not None:
+                        chosen = chosen._replace(earlier=deliveries - is_repeated)
+                    yield _Candidate(key, offset, chosen)
+
+    def _read(self, start: int, bits: int) -> list[tuple[int, Chosen | None]]:
+        """Returns the messages of a bitmap; None for what is gone or no longer wanted."""
+        offsets = offsets_of(start, bits)
+        held = [offset for offset in offsets if self._min <= offset < self.offset_max]
+        found: list[tuple[int, Chosen | None]] = [
+            (offset, None) for offset in offsets if offset not in held
+        ]
+        if not held:
+            return found
+        count = held[-1] - held[0] + 1
+        units = self._state.read_unit_bytes(self._topic.topic_id, self._queue_id, held[0], count)
+        for offset in held:
+            at, size, code = _UNIT.unpack_from(units, (offset - held[0]) * _UNIT.size)
+            wanted = self._passes(at, size, code)
+            found.append((offset, Chosen(offset, at, size) if wanted else None))
+        return found
+
+    # --- what is new ----------------------------------------------------------------------------
+
+    def _take_new(self, choice: Choice, basket: _Basket) -> int:
+        """Takes what was never given out; returns how far it has looked."""
+        filtered = self._wish.codes is not None or self._wish.test is not None
+        scan_max = UNITS_SCANNED_MAX if self._wish.test is None else MESSAGES_TESTED_MAX
+        start = offset = max(self.cursor, self._min)
+        stop = min(self.offset_max, offset + (scan_max if filtered else basket.count_left))
+        found = len(basket.messages)
+        while offset < stop and basket.count_left:
+            count = min(stop - offset, 256 if filtered else basket.count_left)
+            units = self._state.read_unit_bytes(self._topic.topic_id, self._queue_id, offset, count)
+            for at, size, code in _UNIT.iter_unpack(units):
+                if self._passes(at, size, code) and not basket.put(Chosen(offset, at, size)):
+                    break
+                offset += 1
+        choice.skipped = offset - start - (len(basket.messages) - found)
+        return max(offset, self.cursor)
+
+    def _passes(self, at: int, size: int, code: int) -> bool:
+        wish = self._wish
+        if wish.codes is not None and code not in wish.codes:
+            return False
+        return wish.test is None or wish.test(at, size)
+
+    def _part(self, messages: list[Chosen], stop: int, basket: _Basket) -> Part:
+        start = messages[0].offset if messages else stop
+        bits = 0
+        for message in messages:
+            bits |= 1 << message.offset - start
+        return Part(
+            topic=self._topic.name,
+            queue_id=self._queue_id,
+            seen_cursor=self._seen,
+            seen_offset=self._stored,
+            begin=self._begin,
+            stop=stop,
+            start=start,
+            bits=pack_bits(bits),
+            taken=_picks(basket.taken),
+            dropped=_picks(basket.dropped),
+        )
+
+
+def _picks(bits_of: dict[RunKey, int]) -> list[Pick]:
+    return [Pick(key, pack_bits(bits)) for key, bits in bits_of.items()]

@@ -1,0 +1,169 @@
+"""Finding single messages: 12 by key or unique key, 33 by physical offset."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+from broker.access.permissions import SUB, checks, of_topic, on_topic
+from broker.context import BrokerContext
+from broker.forwarding import language_of
+from broker.handler_registry import Place, answers
+from broker.runtime.message_reader import MessageReader, real_topic
+from dledger.codes import LANGUAGE
+from dledger.codes import RequestCode as Code
+from dledger.errors import (
+    InvalidParameterError,
+    NotFoundError,
+    RequestError,
+    TopicNotFoundError,
+)
+from dledger.message import (
+    Property,
+    decode_properties,
+    stored_properties,
+    with_store_host,
+)
+from dledger.model import TopicConfig
+from dledger.remoting.admin_headers import FindMessagesHeader
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import QueryMessageHeader, ViewMessageHeader
+from dledger.remoting.server import Connection
+
+QUERY_COUNT_MAX = 256
+FOREIGN_COUNT_MAX = 64  # as RocketMQ answers, whatever was asked for
+QUERY_BYTES_MAX = 4 * 1024 * 1024
+KEY_LENGTH_MAX = 4096
+FOUND_MAX = 32
+FOUND_BYTES_MAX = 1024 * 1024
+TOPICS_PER_TURN = 50
+
+
+class MessageNotFoundError(RequestError):
+    """No message begins at this offset."""
+
+
+class QueryProcessor:
+    """Finds messages. Any replica answers from what it has applied."""
+
+    def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
+        self._context = context
+        self._reader = reader
+
+    @answers(Code.QUERY_MESSAGE, at=Place.HERE_THEN_LEADER, needs=[on_topic(SUB)])
+    def query(self, connection: Connection, command: Command) -> None:
+        """12: the newest messages of a topic with a key.
+
+        Raises:
+            NotFoundError: There is none.
+        """
+        header = command.header(QueryMessageHeader)
+        topic = self._context.store.topic(header.topic)
+        if topic is None:
+            raise TopicNotFoundError(f"topic[{header.topic}] not exist")
+        if not 0 < len(header.key) <= KEY_LENGTH_MAX:
+            raise InvalidParameterError(f"key must have 1 to {KEY_LENGTH_MAX} characters")
+        is_foreign = language_of(command) != LANGUAGE
+        limit = FOREIGN_COUNT_MAX if is_foreign else QUERY_COUNT_MAX
+        count_max = min(max(1, header.count_max), limit)
+        found = self._context.store.find_by_key(
+            topic.topic_id,
+            header.key,
+            unique=header.is_unique_key,
+            begin_ms=max(0, header.begin_timestamp_ms),
+            end_ms=header.end_timestamp_ms if header.end_timestamp_ms > 0 else 2**63 - 1,
+            limit=count_max,
+        )
+        body: list[memoryview | bytes] = []
+        size = 0
+        for physical_offset in found:
+            data = self._reader.view(physical_offset)
+            if data is None or not _has_key(data, header.key, unique=header.is_unique_key):
+                continue
+            if body and size + len(data) > QUERY_BYTES_MAX:
+                break
+            body.append(self._shown(data) if is_foreign else data)
+            size += len(data)
+        if not body:
+            raise NotFoundError("can not find message, maybe time range not correct")
+        ext = {
+            "indexLastUpdateTimestamp": str(self._context.clock.wall_ms()),
+            "indexLastUpdatePhyoffset": str(self._context.log.offset_end),
+        }
+        connection.reply(command, 0, ext, body=body)
+
+    @answers(
+        Code.VIEW_MESSAGE_BY_ID,
+        at=Place.HERE_THEN_LEADER,
+        needs=[checks("Sub on the message's own topic")],
+    )
+    def view(self, connection: Connection, command: Command) -> None:
+        """33: the message at a physical offset.
+
+        Raises:
+            MessageNotFoundError: None begins there.
+        """
+        header = command.header(ViewMessageHeader)
+        if header.physical_offset < 0:
+            raise InvalidParameterError("offset must not be negative")
+        data = self._reader.view(header.physical_offset)
+        if data is None:
+            raise MessageNotFoundError(
+                f"can not find message by the offset, {header.physical_offset}"
+            )
+        self._context.require(command, of_topic(real_topic(data), SUB))
+        is_foreign = language_of(command) != LANGUAGE
+        connection.reply(command, body=[self._shown(data) if is_foreign else data])
+
+    @answers(
+        Code.FIND_MESSAGES,
+        at=Place.LEADER,
+        needs=[
+            checks("any user; lists the messages that the user may see, by Sub on their topics")
+        ],
+    )
+    async def find(self, connection: Connection, command: Command) -> None:
+        """30094, ours: the newest messages with a key or unique key, whatever their topics."""
+        key = command.header(FindMessagesHeader).key
+        if not 0 < len(key) <= KEY_LENGTH_MAX:
+            raise InvalidParameterError(f"key must have 1 to {KEY_LENGTH_MAX} characters")
+        found: dict[int, memoryview] = {}
+        size = 0
+        for number, topic in enumerate(list(self._context.store.topics.values())):
+            for offset, data in self._with_key(topic, key):
+                if offset in found or size + len(data) > FOUND_BYTES_MAX:
+                    continue
+                if self._context.may(command, of_topic(real_topic(data), SUB)):
+                    found[offset] = data
+                    size += len(data)
+            if len(found) >= FOUND_MAX:
+                break
+            if number % TOPICS_PER_TURN == TOPICS_PER_TURN - 1:
+                await asyncio.sleep(0)
+        connection.reply(command, body=[found[offset] for offset in sorted(found)])
+
+    def _with_key(self, topic: TopicConfig, key: str) -> Iterator[tuple[int, memoryview]]:
+        for unique in (True, False):
+            offsets = self._context.store.find_by_key(
+                topic.topic_id, key, unique=unique, limit=FOUND_MAX
+            )
+            for offset in offsets:
+                data = self._reader.view(offset)
+                if data is not None and _has_key(data, key, unique=unique):
+                    yield offset, data
+
+    def _shown(self, data: memoryview) -> memoryview | bytes:
+        """Returns a message as RocketMQ's tools get it: stored at the address they know us by.
+
+        They look for the store host among the leaders' addresses to tell who has consumed it.
+        """
+        host = self._context.shared_host()
+        return with_store_host(data, host) if host else data
+
+
+def _has_key(data: memoryview, key: str, *, unique: bool) -> bool:
+    """Tells whether a message really has the key: the index compares long ones by hash."""
+    properties = decode_properties(stored_properties(data))
+    if unique:
+        return properties.get(Property.UNIQUE_KEY) == key
+    return key in properties.get(Property.KEYS, "").split(" ")

@@ -1,0 +1,167 @@
+"""Entries of one message each, applied many at a time.
+
+A producer that waits for each answer makes an entry of every message, and after a reboot there may
+be millions of them to apply again before a leader serves. What such an entry writes stands at fixed
+places in it, so a stretch of them is read in one pass and given to the batch queue by queue. The
+outcome is that of applying each by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from struct import Struct
+from typing import Final, Protocol
+
+from broker.replicated import timer_commands
+from broker.replicated.change_events import AppliedEffects
+from broker.replicated.command_types import CommandType
+from broker.replicated.digest import after_messages
+from broker.replicated.messages_command import (
+    HEAD,
+    VERSION,
+    VERSION_WITH_SENDS,
+    decode_limits,
+)
+from store.log.record import StoredEntries
+from store.state import keys
+from store.state.producer_state import LoneSend
+from store.state.write_batch import WriteBatch
+
+Buffer = bytes | bytearray | memoryview
+
+# A MESSAGES command of one message with one index key of n bytes:
+#
+#    0                       16      24       32       40  44     64       66  70    70+n
+#    +-----------------------+-------+--------+--------+---+------+--------+---+-----+-------+----
+#    | type, version, 0;     | store | topic, | queue  | 1 | unit | length | 1 | key | store |
+#    | 1 run, message, group | time  | queue  | offset |   |      | n      |   |     | time  |
+#    +-----------------------+-------+--------+--------+---+------+--------+---+-----+-------+----
+#
+# If its producer numbers its messages, there follow the limits and the send.
+_LAYOUT: Final = ">16sQ8sQI20sHI{}s8s"
+_SEND_LAYOUT: Final = "16s8sQ8x12xQ"
+_PLAIN, _NUMBERED = (
+    HEAD.pack(CommandType.MESSAGES, version, 0, 1, 1, 1, 0)[:16]
+    for version in (VERSION, VERSION_WITH_SENDS)
+)
+_LEAST: Final = Struct(_LAYOUT.format(0))
+
+
+class _HasBody(Protocol):
+    @property
+    def body(self) -> Buffer: ...
+
+
+class _Run:
+    """Units of one queue, and the offset behind them."""
+
+    __slots__ = ("stop", "units")
+
+    def __init__(self, stop: int) -> None:
+        self.stop = stop
+        self.units: list[bytes] = []
+
+
+def apply_lone_messages(
+    batch: WriteBatch,
+    entries: Sequence[_HasBody],
+    places: range,
+    index: int,
+    effects: AppliedEffects,
+) -> int:
+    """Applies entries of one message each, up to the first that is anything else.
+
+    Also left to others is what has further effects, or none: messages that wait for their time,
+    those of topics that are gone.
+
+    Args:
+        batch: What they do is added to it.
+        entries: Consecutive ones.
+        places: Which of them may be taken.
+        index: Log index of the first of these.
+        effects: Gets the queues written.
+
+    Returns:
+        How many were applied.
+
+    Cost: about a microsecond an entry.
+    """
+    runs: dict[bytes, _Run] = {}
+    lanes: dict[bytes, list[LoneSend]] = {}
+    pairs: list[tuple[bytes, bytes]] = []
+    stored: list[bytes] = []
+    head, key_bytes, limits = b"", 0, b""
+    unpack, size = _LEAST.unpack_from, _LEAST.size
+    clock_ms = effects.clock_ms  # lanes get old by it, once there is one
+    for body, at in _bodies(entries, places):
+        if at + size > len(body):
+            break
+        row = unpack(body, at)
+        if row[0] != head or row[6] != key_bytes:
+            head, _, _, _, _, _, key_bytes, *_ = row
+            layout = _layout(head, key_bytes)
+            if layout is None or at + layout.size > len(body):
+                break
+            unpack, size = layout.unpack_from, layout.size
+            row = unpack(body, at)
+        _, now_ms, queue, offset, count, unit, _, key_count, key, stored_at, *send = row
+        run = runs.get(queue)
+        if run is None:
+            if not _goes_on(batch, queue, offset):
+                break
+            run = runs[queue] = _Run(offset)
+        if run.stop != offset or count != 1 or key_count != 1:
+            break
+        if send:
+            if send[0] != limits:
+                if lanes:
+                    break  # the next ones have other limits
+                limits = send[0]
+            lane = lanes.get(send[1] + queue)
+            if lane is None:
+                lane = lanes[send[1] + queue] = []
+            lane.append((index + len(pairs), clock_ms or now_ms, send[2], offset, send[3]))
+        run.stop = offset + 1
+        run.units.append(unit)
+        pairs.append((key, stored_at))
+        stored += (queue, unit)
+    if not pairs:
+        return 0
+    for queue, run in runs.items():
+        if run.units:
+            topic_id, queue_id = keys.QUEUE_KEY.unpack(queue)
+            batch.append_units(topic_id, queue_id, run.stop - len(run.units), b"".join(run.units))
+            effects.queues[topic_id, queue_id] = run.stop
+    batch.put_index(pairs)
+    if lanes:
+        batch.record_lone_sends(lanes, decode_limits(limits))
+    batch.set_digest(after_messages(batch.digest, stored))
+    return len(pairs)
+
+
+@lru_cache
+def _layout(head: bytes, key_bytes: int) -> Struct | None:
+    """Returns the layout of a command that begins like this; None if it is not one of these."""
+    if not keys.INDEX_KEY_BYTES_MIN <= key_bytes <= keys.INDEX_KEY_BYTES_MAX:
+        return None
+    if head == _PLAIN:
+        return Struct(_LAYOUT.format(key_bytes))
+    return Struct(_LAYOUT.format(key_bytes) + _SEND_LAYOUT) if head == _NUMBERED else None
+
+
+def _bodies(entries: Sequence[_HasBody], places: range) -> Iterable[tuple[Buffer, int]]:
+    """Returns of each entry the bytes it lies in and where its body begins."""
+    if isinstance(entries, StoredEntries):
+        return entries.bodies(places.start, places.stop)
+    return [(entries[place].body, 0) for place in places]
+
+
+def _goes_on(batch: WriteBatch, queue: bytes, offset: int) -> bool:
+    """Says whether a queue's next message has this offset, and nothing else has to be done."""
+    topic_id, queue_id = keys.QUEUE_KEY.unpack(queue)
+    return (
+        batch.has_topic(topic_id)
+        and topic_id not in timer_commands.parking_topic_ids(batch)
+        and batch.queue_bounds(topic_id, queue_id)[1] == offset
+    )

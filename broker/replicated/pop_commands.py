@@ -1,0 +1,379 @@
+"""What commands do to what consumers hold by POP; the table itself is `pop_rows`'. Pure.
+
+The leader chooses what a pop takes, with filters and clock at hand; a command names its choice and
+the state it was made from. A replica applies a part only to that very state: otherwise nothing
+happens and the part is refused, in the same way everywhere.
+
+Source: RocketMQ `PopMessageProcessor`, `PopReviveService`, `ConsumerOrderInfoManager`. We differ:
+check-points are rows and not messages, and a message is not stored again when it comes again.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from broker.replicated.attached_commands import Boarded, Rider
+from broker.replicated.feature_levels import Level
+from broker.replicated.pop_table import (
+    SPAN_MAX,
+    U62,
+    QueueRow,
+    RunKey,
+    RunRow,
+    are_done,
+    clear,
+    drop_runs,
+    lowest_out,
+    pack_bits,
+    put_queue,
+    put_run,
+    queue_key,
+    queue_row,
+    run_row,
+    unpack_bits,
+    valid_cursor,
+)
+from store.state.write_batch import ConsumerOffset, WriteBatch
+
+ACKS_PER_COMMAND_MAX: Final = 4096
+ENDED_RIDER: Final = 0x50
+
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+_QueueId = Annotated[int, msgspec.Meta(ge=0, le=0x7FFF_FFFF)]
+_Bits = Annotated[bytes, msgspec.Meta(max_length=SPAN_MAX // 8 + 1)]
+
+
+class Pick(msgspec.Struct, frozen=True, array_like=True):
+    """Messages of a run; bits relative to its start."""
+
+    key: RunKey
+    bits: _Bits
+
+
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """What a pop does in one queue.
+
+    Attributes:
+        topic, queue_id: The queue.
+        seen_cursor: The cursor from which this was chosen; -1: to begin anew, at `begin`.
+        seen_offset: The consumer offset stored then, -1 for none.
+        begin: Where to begin; only with `seen_cursor` -1.
+        stop: The cursor afterwards.
+        start: First offset of the new run.
+        bits: The messages of the new run, relative to `start`; none for a part that only skips.
+        taken: Where they are out already, if they come again.
+        dropped: Out, and done with: they are gone, or no longer wanted.
+    """
+
+    topic: _Name
+    queue_id: _QueueId
+    seen_cursor: Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
+    seen_offset: Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
+    begin: U62
+    stop: U62
+    start: U62
+    bits: _Bits
+    taken: list[Pick] = []
+    dropped: list[Pick] = []
+
+
+class PopMessages(msgspec.Struct, frozen=True, array_like=True):
+    """Gives messages out. Result: `Popped`.
+
+    Attributes:
+        group: Who gets them.
+        now_ms: The leader's wall clock: consumers read the pop time in their handles.
+        invisible_ms: For how long.
+        attempt_id: Of an ordered pop, or empty.
+        parts: What it does in each queue.
+        group_ms: The group clock, by which their time runs; 0 before there is one.
+    """
+
+    group: _Name
+    now_ms: U62
+    invisible_ms: U62
+    attempt_id: str
+    parts: list[Part]
+    group_ms: U62 = 0
+
+
+class Popped(NamedTuple):
+    """What became of a pop: the pop time of its runs, and which parts took effect."""
+
+    pop_ms: int
+    accepted: tuple[bool, ...]
+
+
+class Ack(msgspec.Struct, frozen=True, array_like=True):
+    """Messages of a run that are done with."""
+
+    group: _Name
+    topic: _Name
+    queue_id: _QueueId
+    key: RunKey
+    bits: _Bits
+
+
+class AckMessages(msgspec.Struct, frozen=True, array_like=True):
+    """Takes messages for processed. Result: an `Acked` for each, in a tuple."""
+
+    acks: list[Ack]
+
+
+class Acked(IntEnum):
+    """What became of an acknowledgement."""
+
+    DONE = 0
+    BEFORE = 1  # they were done with already
+    STALE = 2  # some are out by another handle, or not at all
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True):
+    """Sets anew for how long a message is out."""
+
+    group: _Name
+    topic: _Name
+    queue_id: _QueueId
+    key: RunKey
+    offset: U62
+    invisible_ms: U62
+
+
+class ChangeVisibility(msgspec.Struct, frozen=True, array_like=True):
+    """Sets times anew. Result: for each the new pop time, 0 if the handle is stale; a tuple.
+
+    `now_ms` and `group_ms` as in `PopMessages`.
+    """
+
+    now_ms: U62
+    changes: list[Change]
+    group_ms: U62 = 0
+
+
+_encode_ack = msgspec.msgpack.Encoder().encode
+_decode_ack = msgspec.msgpack.Decoder(Ack).decode
+
+
+def apply_pop(batch: WriteBatch, command: PopMessages) -> Popped:
+    """Gives out what the command names, as far as the state is the one it was chosen from."""
+    checked = [_Checked.of(batch, command.group, part) for part in command.parts]
+    pop_ms = max([command.now_ms, *(part.pop_ms_min for part in checked if part is not None)])
+    until_ms = (command.group_ms or command.now_ms) + command.invisible_ms
+    for part in checked:
+        if part is not None:
+            part.apply(pop_ms, until_ms, command.attempt_id)
+    return Popped(pop_ms, tuple(part is not None for part in checked))
+
+
+class _Checked:
+    """A part that fits the state."""
+
+    def __init__(self, batch: WriteBatch, group: str, part: Part, topic_id: int) -> None:
+        self.batch = batch
+        self.group = group
+        self.part = part
+        self.is_new = batch.level >= Level.SECOND_RELEASE
+        self.queue = queue_key(group, topic_id, part.queue_id)
+        self.row: QueueRow | None = queue_row(batch.rows, self.queue)
+        stored = batch.consumer_offset(group, topic_id, part.queue_id)
+        self.offset = -1 if stored is None else stored
+        self.pop_ms_min = 0
+        self.runs: list[RunRow] = []  # from which it takes, then from which it drops
+
+    @classmethod
+    def of(cls, batch: WriteBatch, group: str, part: Part) -> _Checked | None:
+        topic = batch.topic(part.topic)
+        if topic is None:
+            return None
+        checked = cls(batch, group, part, topic.topic_id)
+        return checked if checked._fits() else None
+
+    def _fits(self) -> bool:
+        part, row = self.part, self.row
+        begins_anew = part.seen_cursor < 0
+        # Acknowledgements raise the consumer offset: what was chosen meanwhile fits as before.
+        if self.offset != part.seen_offset and (begins_anew or not self.is_new):
+            return False
+        if part.seen_cursor != valid_cursor(row, self.offset):
+            return False
+        if row is not None and (begins_anew or self.is_new):
+            # No handle of now may look like one from before popping began anew.
+            self.pop_ms_min = row.newest_pop_ms + begins_anew
+        for pick in (*part.taken, *part.dropped):
+            run = run_row(self.batch.rows, self.queue, pick.key)
+            if run is None or unpack_bits(pick.bits) & ~unpack_bits(run.bits):
+                return False
+            self.runs.append(run)
+        self.pop_ms_min = max([self.pop_ms_min, *(pick.key.pop_ms + 1 for pick in part.taken)])
+        return True
+
+    def apply(self, pop_ms: int, until_ms: int, attempt_id: str) -> None:
+        rows, part = self.batch.rows, self.part
+        if part.seen_cursor < 0:
+            drop_runs(rows, self.queue)
+            row = QueueRow(cursor=part.begin, floor=self.offset)
+        elif self.row is None:
+            return
+        else:
+            row = self.row
+        count = row.run_count
+        for pick in (*part.taken, *part.dropped):
+            count -= clear(rows, self.queue, pick.key, unpack_bits(pick.bits)) == 0
+        if part.bits:
+            repeats = bool(attempt_id) and attempt_id == row.attempt_id
+            run = self._run(until_ms, 0 if repeats else 1)
+            put_run(rows, self.queue, RunKey(part.start, pop_ms), run)
+            count += 1
+        if self.is_new and not part.bits:
+            attempt_id = row.attempt_id  # it has got nothing
+        row = QueueRow(
+            max(row.cursor, part.stop),
+            row.floor,
+            count,
+            max(row.newest_pop_ms, pop_ms),
+            attempt_id,
+        )
+        _settle(self.batch, self.group, part.topic, part.queue_id, self.queue, row)
+
+    def _run(self, until_ms: int, step: int) -> RunRow:
+        """Returns the new run; what comes again was given out `step` times more than before."""
+        part = self.part
+        runs = self.runs[: len(part.taken)]
+        if not self.is_new:
+            deliveries = max((run.deliveries + 1 for run in runs), default=1)
+            return RunRow(until_ms, deliveries, part.bits)
+        times: dict[int, int] = {}
+        rest = unpack_bits(part.bits)
+        for pick, run in zip(part.taken, runs, strict=True):
+            wanted = unpack_bits(pick.bits)
+            for deliveries, out in run.tallies():
+                bits = _shifted(out & wanted, pick.key.start - part.start) & rest
+                rest ^= bits
+                times[deliveries + step] = times.get(deliveries + step, 0) | bits
+        times[1] = times.get(1, 0) | rest
+        (least, _), *others = sorted(item for item in times.items() if item[1])
+        packed = tuple((deliveries, pack_bits(bits)) for deliveries, bits in others)
+        return RunRow(until_ms, least, part.bits, packed)
+
+
+def _shifted(bits: int, places: int) -> int:
+    return bits << places if places >= 0 else bits >> -places
+
+
+def apply_acks(batch: WriteBatch, command: AckMessages) -> tuple[int, ...]:
+    """Takes messages out of their runs."""
+    queues: dict[bytes, _AckedQueue] = {}
+    results = []
+    for ack in command.acks:
+        topic = batch.topic(ack.topic)
+        if topic is None:
+            results.append(int(Acked.STALE))
+            continue
+        key = queue_key(ack.group, topic.topic_id, ack.queue_id)
+        if key not in queues:
+            queues[key] = _AckedQueue(batch, key, ack, topic.topic_id)
+        results.append(int(queues[key].acknowledge(ack)))
+    for queue in queues.values():
+        queue.settle()
+    return tuple(results)
+
+
+class _AckedQueue:
+    """A queue of which messages are acknowledged."""
+
+    def __init__(self, batch: WriteBatch, key: bytes, ack: Ack, topic_id: int) -> None:
+        self._batch = batch
+        self._key = key
+        self._place = (ack.group, ack.topic, ack.queue_id)
+        self._row = queue_row(batch.rows, key)
+        stored = batch.consumer_offset(ack.group, topic_id, ack.queue_id)
+        self._offset = -1 if stored is None else stored
+        self._is_valid = valid_cursor(self._row, self._offset) >= 0
+        self._ended = 0
+        self._is_touched = False
+
+    def acknowledge(self, ack: Ack) -> Acked:
+        wanted = unpack_bits(ack.bits)
+        if not self._is_valid:
+            # The group was moved: what counts is where to.
+            is_below = ack.key.start + wanted.bit_length() <= self._offset
+            return Acked.BEFORE if is_below else Acked.STALE
+        rows = self._batch.rows
+        run = run_row(rows, self._key, ack.key)
+        held = 0 if run is None else unpack_bits(run.bits) & wanted
+        if held:
+            self._is_touched = True
+            self._ended += clear(rows, self._key, ack.key, held) == 0
+        rest = wanted & ~held
+        if rest and not are_done(rows, self._key, ack.key.start, rest):
+            return Acked.STALE
+        return Acked.DONE if held else Acked.BEFORE
+
+    def settle(self) -> None:
+        if self._is_touched and self._row is not None:
+            count = self._row.run_count - self._ended
+            row = msgspec.structs.replace(self._row, run_count=count)
+            _settle(self._batch, *self._place, self._key, row)
+
+
+def apply_changes(batch: WriteBatch, command: ChangeVisibility) -> tuple[int, ...]:
+    """Moves messages into runs of their own, with another time."""
+    begin_ms = command.group_ms or command.now_ms
+    return tuple(
+        _change(batch, change, command.now_ms, begin_ms + change.invisible_ms)
+        for change in command.changes
+    )
+
+
+def _change(batch: WriteBatch, change: Change, now_ms: int, until_ms: int) -> int:
+    topic = batch.topic(change.topic)
+    if topic is None:
+        return 0
+    rows = batch.rows
+    queue = queue_key(change.group, topic.topic_id, change.queue_id)
+    run, row = run_row(rows, queue, change.key), queue_row(rows, queue)
+    place = change.offset - change.key.start
+    stored = batch.consumer_offset(change.group, topic.topic_id, change.queue_id)
+    if valid_cursor(row, -1 if stored is None else stored) < 0:
+        return 0
+    if run is None or row is None or not 0 <= place <= SPAN_MAX:
+        return 0
+    if not unpack_bits(run.bits) >> place & 1:
+        return 0
+    pop_ms = max(now_ms, change.key.pop_ms + 1)
+    left = clear(rows, queue, change.key, 1 << place)
+    key = RunKey(change.offset, pop_ms)
+    deliveries = next(times for times, bits in run.tallies() if bits >> place & 1)
+    put_run(rows, queue, key, RunRow(until_ms, deliveries, b"\1"))
+    row = msgspec.structs.replace(
+        row,
+        run_count=row.run_count + (left != 0),
+        newest_pop_ms=max(row.newest_pop_ms, pop_ms),
+    )
+    # The lowest offset that is out stays the same: the floor need not be looked at.
+    put_queue(rows, queue, row)
+    return pop_ms
+
+
+def ended_rider(ack: Ack) -> Rider:
+    """Returns the rider that ends messages together with storing what takes their place."""
+    return Rider(ENDED_RIDER, _encode_ack(ack))
+
+
+def apply_rider(batch: WriteBatch, rider: Boarded) -> None:
+    """Ends messages."""
+    apply_acks(batch, AckMessages([_decode_ack(rider.payload)]))
+
+
+def _settle(
+    batch: WriteBatch, group: str, topic: str, queue_id: int, queue: bytes, row: QueueRow
+) -> None:
+    """Stores a queue's row, and the consumer offset if the floor has risen."""
+    floor = max(lowest_out(batch.rows, queue, row.cursor), row.floor)
+    if floor != row.floor:
+        batch.put_consumer_offsets([ConsumerOffset(group, topic, queue_id, floor)])
+        row = msgspec.structs.replace(row, floor=floor)
+    put_queue(batch.rows, queue, row)

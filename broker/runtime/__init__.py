@@ -1,0 +1,1 @@
+"""Components that request handlers share. Their state is local to one replica."""

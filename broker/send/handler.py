@@ -1,0 +1,446 @@
+"""SEND_MESSAGE (10), SEND_MESSAGE_V2 (310) and SEND_BATCH_MESSAGE (320).
+
+A send is checked, encoded and handed to the appender, which makes one proposal of all that
+arrived in one turn of the event loop. The response is sent when the entry is durable on a majority,
+possibly before it is applied here (see `Appender._answer_early`).
+
+Which queue a message goes to whose sender leaves the choice to the broker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from msgspec import field
+
+from broker import names
+from broker.access.authorizer import Guard, asker_of
+from broker.access.permissions import published
+from broker.append.appender import Appender
+from broker.append.deduplication import MessageId
+from broker.append.validation import MessageIntake
+from broker.context import BrokerContext
+from broker.delays.admission import Delays, parked
+from broker.forwarding import EXT_BORN_HOST, EXT_ONCE, language_of
+from broker.handler_registry import Place, answers, settle
+from broker.messages import dead_letters
+from broker.messages.copies import queue_for
+from broker.messages.half_messages import is_half
+from broker.messages.priorities import has_priorities, queue_of_priority
+from broker.replicated.messages_command import SendIdentity
+from broker.replicated.queue_locks import LockClock
+from broker.runtime.quotas import Quotas
+from broker.runtime.statistics import Counters, Statistics
+from broker.send.remoting_fast_path import ANSWER_FIELDS, ShortSends, packed_host, peer_host
+from broker.topics.catalog import Catalog, definite_failure
+from broker.transactions.service import TransactionService
+from dledger.codes import (
+    DEAD_LETTER_PREFIX,
+    EXT_DEDUPLICATED,
+    EXT_PRODUCER_ID,
+    EXT_SEQUENCE,
+    LANGUAGE,
+    RETRY_PREFIX,
+    Permission,
+    RequestCode,
+)
+from dledger.codes import RequestCode as Code
+from dledger.errors import (
+    DLedgerError,
+    GroupNotFoundError,
+    InvalidParameterError,
+    InvariantError,
+    PermissionDeniedError,
+    TopicNotFoundError,
+)
+from dledger.message import (
+    Property,
+    get_property,
+    java_hash,
+    offset_message_id,
+    offset_message_ids,
+    validate_topic,
+)
+from dledger.model import TopicConfig
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
+from dledger.remoting.server import Connection
+
+_SHARDING_KEY = Property.SHARDING_KEY.encode()
+
+
+class QueueChoice:
+    """Takes turns, but keeps messages of one key together."""
+
+    def __init__(self) -> None:
+        self._next = 0
+
+    def choose(self, topic: TopicConfig, shard_key: str) -> int:
+        """Returns a queue that may be written.
+
+        A key goes to the same queue as our own client sends it to, as long as their number stays.
+        """
+        if shard_key:
+            return queue_for(topic, abs(java_hash(shard_key)))
+        self._next += 1
+        return queue_for(topic, self._next)
+
+
+def shard_key_of(properties: str) -> str:
+    """Returns the shard key among properties; empty without one."""
+    if Property.SHARDING_KEY not in properties:
+        return ""
+    key = get_property(properties.encode(errors="replace"), _SHARDING_KEY)
+    return (key or b"").decode(errors="replace")
+
+
+_FORWARDED_MARK = EXT_BORN_HOST.encode()
+_WRITE = int(Permission.WRITE)
+_PRODUCER_ID_BYTES = 8
+_SEQUENCE_MAX = 1 << 62
+
+
+class SendContext(BrokerContext, Protocol):
+    """What is used here of the broker."""
+
+    appender: Appender
+    statistics: Statistics
+    quotas: Quotas
+    guard: Guard | None
+    counters: Counters
+
+
+class SendHeader(SendMessageHeaderV2, kw_only=True):
+    """The header of a send with what replicas add that take messages of 5.x clients.
+
+    Attributes:
+        once: The message's unique key stays the same in every attempt to send it.
+    """
+
+    once: bool = field(name=EXT_ONCE, default=False)
+
+
+class LongSendHeader(SendMessageHeader, kw_only=True):
+    """The same with long field names."""
+
+    once: bool = field(name=EXT_ONCE, default=False)
+
+
+_Header = LongSendHeader | SendHeader
+
+
+class SendProcessor:
+    """Takes messages in. Runs on the serving leader only."""
+
+    def __init__(
+        self,
+        context: SendContext,
+        catalog: Catalog,
+        intake: MessageIntake,
+        delays: Delays,
+        transactions: TransactionService,
+        lock_clock: LockClock,
+        *,
+        store_host: bytes,
+        redirect: Callable[[Connection, Command], None],
+    ) -> None:
+        """Prepares the processor.
+
+        Args:
+            context: The broker's parts.
+            catalog: Topics and groups.
+            intake: Encodes messages.
+            delays: Where delayed messages wait.
+            transactions: Takes half messages.
+            lock_clock: By which locks on queues expire.
+            store_host: Packed address in message ids.
+            redirect: Takes a request that had no effect because this replica stopped leading.
+        """
+        self._context = context
+        self._catalog = catalog
+        self._intake = intake
+        self._delays = delays
+        self._transactions = transactions
+        self._lock_clock = lock_clock
+        self._store_host = store_host
+        self._redirect = redirect
+        self._queues = QueueChoice()
+        self.short = ShortSends(context, intake, store_host=store_host, fail=self._fail)
+
+    @answers(
+        Code.SEND_MESSAGE,
+        Code.SEND_MESSAGE_V2,
+        Code.SEND_BATCH_MESSAGE,
+        at=Place.LEADER,
+        needs=[published()],
+    )
+    def send(self, connection: Connection, command: Command) -> None:
+        """Answers a send once its messages are committed.
+
+        Raises:
+            DLedgerError: Refused; nothing was proposed.
+        """
+        self.short.hand_over()  # what came before on this connection comes before in its queue
+        header: _Header
+        if command.code == RequestCode.SEND_MESSAGE:
+            header = command.header(LongSendHeader)
+        else:
+            header = command.header(SendHeader)
+        self._context.gate.check()
+        if header.topic.startswith(RETRY_PREFIX):
+            self._divert_dead(header)
+        name = header.topic
+        if name in names.FORBIDDEN_SEND_TOPICS:
+            raise PermissionDeniedError(f"sending to topic {name} is forbidden")
+        topic = self._context.store.topic(name)
+        if topic is not None:
+            self._append(connection, command, header, topic)
+            return
+
+        def created(made: TopicConfig | None, error: DLedgerError | None) -> None:
+            if made is None:
+                # Whether the topic will exist may be unknown; the message certainly is not stored.
+                self._fail(connection, command, definite_failure(error, f"topic {name}"))
+                return
+            try:
+                self._append(connection, command, header, made)
+            except InvariantError:
+                raise
+            except DLedgerError as refused:
+                self._fail(connection, command, refused)
+
+        self._catalog.ensure_topic(self._new_topic(header), created)
+
+    def _append(
+        self, connection: Connection, command: Command, header: _Header, topic: TopicConfig
+    ) -> None:
+        if not topic.permission & _WRITE:
+            raise PermissionDeniedError(
+                f"the broker[{self._context.config.broker_name}] sending message to topic "
+                f"{topic.name} is forbidden"
+            )
+        identity = _identity(header)
+        is_batch = header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE
+        if identity is None and topic.attributes and has_priorities(topic):
+            queue_id = queue_of_priority(
+                topic, header.properties, command.body if is_batch else b""
+            )
+        else:  # who numbers his sends by queue has chosen by priority himself
+            queue_id = self._choose_queue(topic, header.queue_id, header.properties)
+        if not is_batch and is_half(header.sys_flag, header.properties):
+            now_s = self._context.clock.monotonic()
+            self._context.quotas.send(topic, 1, len(command.body), now_s)
+            self._open(connection, command, header, topic, queue_id)
+            return
+        parking = None
+        if not is_batch:
+            parking = self._delays.plan(header.properties, topic=topic.name, queue_id=queue_id)
+        place, place_queue = topic, queue_id
+        if parking is not None:
+            place, place_queue = self._delays.topic_of(parking), parking.queue_id
+            header.properties = parking.properties
+            if identity is not None:
+                is_known = partial(self._context.appender.knows, place.topic_id, place_queue)
+                identity = self._delays.identity_of(identity, topic, queue_id, is_known)
+        intake = self._intake.encode(
+            header,
+            command.body,
+            topic=place.name,
+            queue_id=place_queue,
+            born_host=self._born_host(connection, command),
+            is_batch=is_batch,
+        )
+        message_id = None
+        if header.once and intake.unique_key:
+            is_timed = parking is not None or Property.TIMER_DELIVER_MS in header.properties
+            message_id = MessageId(topic.name, intake.unique_key, topic.topic_id, is_timed=is_timed)
+        if parking is not None:
+            intake = parked(intake, parking)
+        context = self._context
+        count = len(intake.messages)
+        began_s = context.clock.monotonic()
+        context.quotas.send(topic, count, len(command.body), began_s)
+        store_host = self._store_host
+        # RocketMQ's clients can recall only what they have sent with a time.
+        has_handle = place.name != names.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
+
+        def appended(
+            queue_offset: int, physical_offsets: list[int], error: DLedgerError | None
+        ) -> None:
+            if error is not None:
+                self._fail(connection, command, error)
+                return
+            if repeats:
+                context.counters.deduplicated += count
+            else:
+                took_s = context.clock.monotonic() - began_s
+                context.statistics.stored(topic.name, count, len(command.body), took_s)
+            ids = offset_message_ids(store_host, physical_offsets)
+            ext = _receipt(ids, queue_id, queue_offset)
+            if intake.unique_key:
+                ext["transactionId"] = intake.unique_key
+            if identity is not None or message_id is not None:
+                ext[EXT_DEDUPLICATED] = "1" if repeats else "0"
+            if parking is not None and has_handle:
+                ext["recallHandle"] = self._delays.recall_handle(
+                    topic.name, parking, intake.unique_key
+                )
+            connection.reply(command, 0, ext)
+
+        appender, messages = context.appender, intake.messages
+        # Set before the callback: that always comes later.
+        if message_id is None:
+            leave = connection.flush if parking is None else None
+            repeats = appender.append(place, place_queue, messages, appended, identity, leave=leave)
+        else:
+            repeats = appender.append_once(place, place_queue, messages, appended, message_id)
+
+    def _divert_dead(self, header: _Header) -> None:
+        """Sends a message that was tried too often to the dead letters of its group.
+
+        Members that consume in order send nothing back before they give a message up.
+        """
+        group = self._context.store.group(header.topic[len(RETRY_PREFIX) :])
+        if group is not None and (
+            dead_letters.is_beyond_retries(
+                group,
+                reconsume_times=header.reconsume_times,
+                reconsume_max=header.max_reconsume_times,
+            )
+            or self._lock_clock.any_held(group.name)
+        ):
+            header.topic = names.dead_letter_topic(group.name)
+            header.queue_id = 0
+            header.properties = dead_letters.without_delay(header.properties)
+
+    def _open(
+        self,
+        connection: Connection,
+        command: Command,
+        header: _Header,
+        topic: TopicConfig,
+        queue_id: int,
+    ) -> None:
+        """Stores a half message; the answer names its own places, by which it is ended."""
+
+        def opened(
+            half_offset: int, physical_offsets: list[int], error: DLedgerError | None, key: str
+        ) -> None:
+            if error is not None:
+                self._fail(connection, command, error)
+                return
+            ext = {
+                "msgId": offset_message_id(self._store_host, physical_offsets[0]),
+                "queueId": str(queue_id),
+                "queueOffset": str(half_offset),
+                "transactionId": key,
+                **ANSWER_FIELDS,
+            }
+            connection.reply(command, 0, ext)
+
+        self._transactions.open(
+            header,
+            command.body,
+            topic=topic.name,
+            queue_id=queue_id,
+            producer_group=header.producer_group,
+            born_host=self._born_host(connection, command),
+            callback=opened,
+            opener=asker_of(command)[0],
+            once=header.once,
+        )
+
+    def _born_host(self, connection: Connection, command: Command) -> bytes:
+        """Returns the packed address of whoever made the message.
+
+        A follower that forwards a request says where it came from.
+        """
+        raw, guard = command.raw_ext, self._context.guard
+        # Looked for in the raw bytes first: decoding all fields once more costs what sending does.
+        if raw is None or _FORWARDED_MARK in bytes(raw):
+            forwarded = command.ext.get(EXT_BORN_HOST)
+            if forwarded and (guard is None or guard.is_server(connection)):
+                return packed_host(*forwarded.rpartition(":")[::2])
+        return peer_host(connection)
+
+    def _fail(self, connection: Connection, command: Command, error: DLedgerError) -> None:
+        settle(connection, command, error, self._redirect)
+
+    def _choose_queue(self, topic: TopicConfig, wanted: int, properties: str) -> int:
+        limit = max(topic.write_queue_count, topic.read_queue_count)
+        if wanted >= limit:
+            raise InvalidParameterError(
+                f"request queueId[{wanted}] is illegal, topic {topic.name} has {limit} queues"
+            )
+        if wanted >= 0:
+            return wanted
+        return self._queues.choose(topic, shard_key_of(properties))
+
+    def _new_topic(self, header: _Header) -> TopicConfig:
+        """Returns the topic that this send may create.
+
+        Raises:
+            InvalidParameterError: The name breaks the rules.
+            GroupNotFoundError: A retry topic of a group that does not exist.
+            TopicNotFoundError: Topics are not created by sends, or not from this template.
+        """
+        name = header.topic
+        validate_topic(name)
+        group = names.group_of_retry_topic(name)
+        if group is not None:
+            config = self._context.store.group(group)
+            if config is None:
+                raise GroupNotFoundError(f"subscription group {group} does not exist")
+            return names.retry_topic_config(group, config.retry_queue_count)
+        if names.is_dead_letter_topic(name):
+            group = name[len(DEAD_LETTER_PREFIX) :]
+            if self._context.store.group(group) is None:
+                raise GroupNotFoundError(f"subscription group {group} does not exist")
+            return names.dead_letter_topic_config(group)
+        template = self._catalog.template(header.default_topic)
+        settings = self._context.config
+        if template is None or names.is_system_topic(
+            name, cluster_name=settings.cluster_name, broker_name=settings.broker_name
+        ):
+            raise TopicNotFoundError(f"topic[{name}] not exist, apply first please!")
+        count = min(max(1, header.default_topic_queue_count), template.write_queue_count)
+        return TopicConfig(
+            name=name,
+            read_queue_count=count,
+            write_queue_count=count,
+            permission=template.permission & ~int(Permission.INHERIT),
+        )
+
+
+def _identity(header: _Header) -> SendIdentity | None:
+    """Returns by what a repetition of the request is known; None for other clients than ours.
+
+    Raises:
+        InvalidParameterError: It makes no sense.
+    """
+    digits = header.producer_id
+    if not digits:
+        return None
+    sequence = header.sequence
+    if sequence is None or not 0 <= sequence <= _SEQUENCE_MAX:
+        raise InvalidParameterError(f"{EXT_SEQUENCE} {sequence} must lie in 0..{_SEQUENCE_MAX}")
+    if header.queue_id < 0:
+        raise InvalidParameterError(f"a send with {EXT_PRODUCER_ID} must name its queue")
+    try:
+        raw = bytes.fromhex(digits)
+    except ValueError:
+        raw = b""
+    if len(raw) != _PRODUCER_ID_BYTES:
+        raise InvalidParameterError(f"{EXT_PRODUCER_ID} must be 16 hexadecimal digits")
+    return SendIdentity(int.from_bytes(raw, "big"), sequence)
+
+
+def _receipt(ids: str, queue_id: int, queue_offset: int) -> dict[str, str]:
+    return {
+        "msgId": ids,
+        "queueId": str(queue_id),
+        "queueOffset": str(queue_offset),
+        **ANSWER_FIELDS,
+    }

@@ -1,0 +1,190 @@
+"""Consumer groups: 200, 201, 207 and 352."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Set
+
+import msgspec
+
+from broker import names
+from broker.access.permissions import (
+    DELETE,
+    DELETED_GROUPS_IN_BODY,
+    GROUP_IN_BODY,
+    GROUPS_IN_BODY,
+    SEE,
+    checks,
+    on_group,
+)
+from broker.context import BrokerContext
+from broker.forwarding import language_of
+from broker.handler_registry import Place, answers
+from broker.messages.priorities import check_factor
+from broker.replicated import commands
+from broker.runtime.bulk_changes import change_in_turn
+from broker.runtime.client_registry import GUARD, REFUSE, WARN
+from broker.runtime.quotas import parse_quotas
+from broker.topics.attributes import alter
+from broker.topics.catalog import check_room
+from dledger.access.policies import Kind, Need
+from dledger.codes import LANGUAGE
+from dledger.codes import RequestCode as Code
+from dledger.errors import GroupNotFoundError, InvalidParameterError
+from dledger.message import validate_group
+from dledger.model import GroupConfig
+from dledger.remoting.bodies import (
+    DataVersion,
+    GroupTable,
+    decode_group_config,
+    decode_group_configs,
+    encode_group_config,
+    encode_group_table,
+)
+from dledger.remoting.bodies.config_tables import decode_deleted_groups
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import (
+    DeleteGroupHeader,
+    GetGroupConfigHeader,
+)
+from dledger.remoting.server import Connection
+
+logger = logging.getLogger(__name__)
+
+RETRY_QUEUES_MAX = 64
+RETRY_MAX = 1_000_000
+
+
+class GroupProcessor:
+    """Creates, changes, deletes and describes consumer groups."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._context = context
+
+    @answers(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=Place.LEADER, needs=[GROUP_IN_BODY])
+    async def put(self, connection: Connection, command: Command) -> None:
+        """200: creates a group or changes one. Serving leader only; repeating it is harmless.
+
+        Durability: committed on a majority and applied here when answered.
+        """
+        group = decode_group_config(command.body)
+        if language_of(command) != LANGUAGE:
+            group = self._altered(group)
+        await self._put([_checked(group)])
+        await self._context.raft.apply_barrier()
+        connection.reply(command)
+
+    @answers(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS, at=Place.LEADER, needs=[GROUPS_IN_BODY])
+    async def put_many(self, connection: Connection, command: Command) -> None:
+        """225: the same for a list of groups; if one is refused for what it is, all are."""
+        groups = decode_group_configs(command.body)
+        await self._put([_checked(self._altered(group)) for group in groups])
+        await self._context.raft.apply_barrier()
+        connection.reply(command)
+
+    @answers(Code.DELETE_SUBSCRIPTION_GROUP, at=Place.LEADER, needs=[on_group(DELETE, "groupName")])
+    async def delete(self, connection: Connection, command: Command) -> None:
+        """207: deletes a group, and with `cleanOffset` its offsets. Success if there is none."""
+        header = command.header(DeleteGroupHeader)
+        _check_deletable(header.group)
+        await self._delete(header.group, with_offsets=header.clean_offset)
+        await self._context.raft.apply_barrier()
+        connection.reply(command)
+
+    @answers(Code.DELETE_SUBSCRIPTION_GROUP_LIST, at=Place.LEADER, needs=[DELETED_GROUPS_IN_BODY])
+    async def delete_many(self, connection: Connection, command: Command) -> None:
+        """5003: the same for a list of groups; if one is refused for what it is, all are."""
+        groups, with_offsets = decode_deleted_groups(command.body)
+        for name in groups:
+            _check_deletable(name)
+        await change_in_turn(
+            dict.fromkeys(groups), lambda name: self._delete(name, with_offsets=with_offsets)
+        )
+        await self._context.raft.apply_barrier()
+        connection.reply(command)
+
+    async def _delete(self, name: str, *, with_offsets: bool) -> None:
+        self._context.gate.check()
+        await self._context.raft.submit(
+            commands.encode_delete_group(name, delete_offsets=with_offsets)
+        )
+        logger.info("group deleted: group=%s", name)
+
+    @answers(
+        Code.GET_SUBSCRIPTION_GROUP_CONFIG,
+        at=Place.HERE_THEN_LEADER,
+        needs=[on_group(SEE, "group")],
+    )
+    def config(self, connection: Connection, command: Command) -> None:
+        """352: one group's configuration."""
+        name = command.header(GetGroupConfigHeader).group
+        group = self._context.store.group(name)
+        if group is None:
+            raise GroupNotFoundError(f"No group in this broker. group: {name}")
+        connection.reply(command, body=encode_group_config(group))
+
+    @answers(
+        Code.GET_ALL_SUBSCRIPTION_GROUP_CONFIG,
+        at=Place.HERE,
+        needs=[
+            checks("Sub or Get on any group, or Get on the cluster; lists what the user may see")
+        ],
+    )
+    def all_configs(self, connection: Connection, command: Command) -> None:
+        """201: all groups.
+
+        Raises:
+            PermissionDeniedError: The user may see none.
+        """
+        known = self._context.store.groups
+        shown = self._context.visible(command, known, lambda name: Need(Kind.GROUP, name, SEE))
+        groups = {name: known[name] for name in shown}
+        version = DataVersion(counter=self._context.store.applied_index)
+        body = encode_group_table(GroupTable(groups=groups, data_version=version))
+        connection.reply(command, 0, {"totalGroupNum": str(len(groups))}, body=body)
+
+    # --- inside -----------------------------------------------------------------------------
+
+    def _altered(self, group: GroupConfig) -> GroupConfig:
+        """Returns a group whose attributes say what is to change, as RocketMQ's tools mean them."""
+        known = self._context.store.group(group.name)
+        attributes = alter({} if known is None else known.attributes, group.attributes)
+        return msgspec.structs.replace(group, attributes=attributes)
+
+    async def _put(self, groups: list[GroupConfig]) -> None:
+        wanted = {group.name: group for group in groups}
+        self._check_room(wanted.keys())
+        await change_in_turn(wanted, lambda name: self._put_one(wanted[name]))
+
+    async def _put_one(self, group: GroupConfig) -> None:
+        self._context.gate.check()
+        self._check_room({group.name})
+        await self._context.raft.submit(commands.encode_put_group(group))
+        logger.info("group put: group=%s", group.name)
+
+    def _check_room(self, wanted: Set[str]) -> None:
+        limit = self._context.config.limits.groups_max
+        check_room("groups_max", limit, self._context.store.groups, wanted)
+
+
+def _check_deletable(name: str) -> None:
+    if not name:
+        raise InvalidParameterError("the group name is empty")
+    if names.is_system_group(name):
+        raise InvalidParameterError(f"the group[{name}] is a system group")
+
+
+def _checked(group: GroupConfig) -> GroupConfig:
+    """Returns a group's settings if they make sense."""
+    validate_group(group.name)
+    if not 0 <= group.retry_queue_count <= RETRY_QUEUES_MAX:
+        raise InvalidParameterError(f"retryQueueNums must lie in 0..{RETRY_QUEUES_MAX}")
+    if not -1 <= group.retry_max <= RETRY_MAX:
+        raise InvalidParameterError(f"retryMaxTimes must lie in -1..{RETRY_MAX}")
+    if not 0 < group.consume_timeout_minutes <= RETRY_MAX:
+        raise InvalidParameterError(f"consumeTimeoutMinute must lie in 1..{RETRY_MAX}")
+    parse_quotas(group.attributes)
+    check_factor(group.attributes)
+    if group.attributes.get(GUARD, WARN) not in (WARN, REFUSE):
+        raise InvalidParameterError(f"{GUARD} must be {WARN} or {REFUSE}")
+    return group

@@ -1,0 +1,300 @@
+"""Topics: 17, 21, 202, 215, 300, 305 and 351."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Set
+from typing import Protocol
+
+from broker import names
+from broker.access.permissions import (
+    ANYBODY,
+    DELETE,
+    DELETED_TOPICS_IN_BODY,
+    MAKE,
+    SEE,
+    TOPICS_IN_BODY,
+    USE,
+    checks,
+    of_topic,
+    on_topic,
+)
+from broker.context import BrokerContext
+from broker.handler_registry import Place, answers
+from broker.replicated import commands
+from broker.runtime.bulk_changes import change_in_turn
+from broker.runtime.client_registry import ClientRegistry
+from broker.runtime.message_reader import MessageReader
+from broker.runtime.quotas import parse_quotas
+from broker.runtime.statistics import Statistics
+from broker.topics.attributes import change_attributes
+from broker.topics.catalog import check_room
+from broker.topics.changes import TopicChanges
+from broker.topics.initial_offsets import groups_with_offsets
+from dledger.access.policies import Kind, Need
+from dledger.codes import EXT_NO_FORWARD
+from dledger.codes import RequestCode as Code
+from dledger.errors import (
+    InvalidParameterError,
+    TopicNotFoundError,
+)
+from dledger.message import validate_topic
+from dledger.model import MessageQueue, TopicConfig
+from dledger.remoting.admin_headers import topic_header
+from dledger.remoting.bodies import (
+    DataVersion,
+    TopicOffset,
+    TopicStats,
+    TopicTable,
+    decode_topic_configs,
+    encode_group_list,
+    encode_topic_config,
+    encode_topic_list,
+    encode_topic_stats,
+    encode_topic_table,
+)
+from dledger.remoting.bodies.config_tables import decode_deleted_topics
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import (
+    CreateTopicHeader,
+    DeleteTopicHeader,
+    GetTopicConfigHeader,
+    GetTopicStatsHeader,
+    QueryTopicConsumersHeader,
+)
+from dledger.remoting.server import Connection
+
+logger = logging.getLogger(__name__)
+
+PERMISSION_MAX = 7
+_FILTER_TYPES = ("SINGLE_TAG", "MULTI_TAG")
+
+
+class TopicsContext(BrokerContext, Protocol):
+    """What is used here of the broker."""
+
+    clients: ClientRegistry
+    statistics: Statistics
+
+
+class TopicProcessor:
+    """Creates, changes, deletes and describes topics."""
+
+    def __init__(
+        self, context: TopicsContext, reader: MessageReader, changes: TopicChanges
+    ) -> None:
+        self._context = context
+        self._reader = reader
+        self._changes = changes
+
+    @answers(Code.UPDATE_AND_CREATE_TOPIC, at=Place.LEADER, needs=[on_topic(MAKE)])
+    async def create(self, connection: Connection, command: Command) -> None:
+        """17: creates a topic or changes one. Serving leader only; repeating it is harmless.
+
+        Durability: committed on a majority and applied here when answered.
+        """
+        await self._put([self._checked(command.header(CreateTopicHeader))])
+        await self._context.raft.apply_barrier()
+        connection.reply(command)
+
+    @answers(Code.UPDATE_AND_CREATE_STATIC_TOPIC, at=Place.LEADER, needs=[on_topic(MAKE)])
+    async def create_static(self, connection: Connection, command: Command) -> None:
+        """513: the same for a static topic.
+
+        The body, which numbers its queues across brokers, is not read: clients of this cluster
+        know queues by broker and number. Brokers that are to have none are asked, too.
+        """
+        header = command.header(CreateTopicHeader)
+        if header.read_queue_count or header.write_queue_count:
+            await self.create(connection, command)
+        else:
+            connection.reply(command)
+
+    @answers(Code.UPDATE_AND_CREATE_TOPICS, at=Place.LEADER, needs=[TOPICS_IN_BODY])
+    async def create_many(self, connection: Connection, command: Command) -> None:
+        """18: the same for a list of topics; if one is refused for what it is, all are."""
+        await self._put([self._checked(_asked(c)) for c in decode_topic_configs(command.body)])
+        await self._context.raft.apply_barrier()
+        connection.reply(command)
+
+    @answers(Code.DELETE_TOPIC_IN_BROKER, at=Place.LEADER, needs=[on_topic(DELETE)])
+    async def delete(self, connection: Connection, command: Command) -> None:
+        """215: deletes a topic with its messages and offsets. Success if there is none."""
+        name = command.header(DeleteTopicHeader).topic
+        self._check_deletable(name)
+        await self._delete(name)
+        await self._context.raft.apply_barrier()
+        connection.reply(command)
+
+    @answers(Code.DELETE_TOPIC_IN_BROKER_LIST, at=Place.LEADER, needs=[DELETED_TOPICS_IN_BODY])
+    async def delete_many(self, connection: Connection, command: Command) -> None:
+        """5002: the same for a list of topics; if one is refused for what it is, all are."""
+        topics = decode_deleted_topics(command.body)
+        for name in topics:
+            self._check_deletable(name)
+        await change_in_turn(dict.fromkeys(topics), self._delete)
+        await self._context.raft.apply_barrier()
+        connection.reply(command)
+
+    def _check_deletable(self, name: str) -> None:
+        if not name:
+            raise InvalidParameterError("the topic name is empty")
+        if self._is_system(name):
+            raise InvalidParameterError(f"the topic[{name}] is a system topic")
+
+    async def _delete(self, name: str) -> None:
+        self._context.gate.check()
+        if self._context.store.topic(name) is None:
+            # A leader that was replaced would not know of it.
+            await self._context.raft.read_barrier()
+        if self._context.store.topic(name) is not None:
+            await self._context.raft.submit(commands.encode_delete_topic(name))
+            logger.info("topic deleted: topic=%s", name)
+
+    @answers(Code.GET_TOPIC_CONFIG, at=Place.HERE_THEN_LEADER, needs=[on_topic(USE)])
+    async def config(self, connection: Connection, command: Command) -> None:
+        """351: one topic's configuration.
+
+        Raises:
+            NotLeaderError: The client does not want to be forwarded: it takes us for the leader,
+                and our word for the last. This replica does not serve; one that was replaced
+                without having heard of it finds out first.
+        """
+        if command.ext.get(EXT_NO_FORWARD):
+            await self._context.raft.read_barrier()
+        topic = self._topic(command.header(GetTopicConfigHeader).topic)
+        connection.reply(command, body=encode_topic_config(topic))
+
+    @answers(
+        Code.GET_ALL_TOPIC_CONFIG,
+        at=Place.HERE,
+        needs=[
+            checks(
+                "Pub or Sub or Get on any topic, or Get on the cluster; lists what the user may see"
+            )
+        ],
+    )
+    def all_configs(self, connection: Connection, command: Command) -> None:
+        """21: all topics.
+
+        Raises:
+            PermissionDeniedError: The user may see none.
+        """
+        known = self._context.store.topics
+        shown = self._context.visible(command, known, lambda name: of_topic(name, USE))
+        topics = {name: known[name] for name in shown}
+        version = DataVersion(counter=self._context.store.applied_index)
+        body = encode_topic_table(TopicTable(topics=topics, data_version=version))
+        connection.reply(command, 0, {"totalTopicNum": str(len(topics))}, body=body)
+
+    @answers(Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, at=Place.HERE, needs=[ANYBODY])
+    def system_topics(self, connection: Connection, command: Command) -> None:
+        """305: the names that belong to the broker."""
+        config = self._context.config
+        listed = names.system_topic_names(
+            cluster_name=config.cluster_name, broker_name=config.broker_name
+        )
+        connection.reply(command, body=encode_topic_list(listed))
+
+    @answers(Code.GET_TOPIC_STATS_INFO, at=Place.LEADER, needs=[on_topic(USE)])
+    def stats(self, connection: Connection, command: Command) -> None:
+        """202: bounds and newest store time of every queue of a topic."""
+        topic = self._topic(command.header(GetTopicStatsHeader).topic)
+        offsets: dict[MessageQueue, TopicOffset] = {}
+        for queue_id in range(max(topic.write_queue_count, topic.read_queue_count)):
+            low, high = self._context.store.queue_bounds(topic.topic_id, queue_id)
+            newest = self._reader.store_timestamp(topic.topic_id, queue_id, high - 1)
+            queue = MessageQueue(topic.name, self._context.config.broker_name, queue_id)
+            offsets[queue] = TopicOffset(
+                offset_min=low, offset_max=high, last_update_timestamp_ms=newest or 0
+            )
+        flow = self._context.statistics.topic(topic.name)
+        now_s = self._context.clock.monotonic()
+        put_tps = flow.messages.minute(now_s).per_second if flow is not None else 0.0
+        body = encode_topic_stats(TopicStats(offsets=offsets, put_tps=put_tps))
+        connection.reply(command, body=body)
+
+    @answers(
+        Code.QUERY_TOPIC_CONSUME_BY_WHO,
+        at=Place.HERE,
+        needs=[on_topic(USE), checks("lists the groups that the user may see")],
+    )
+    def consumers(self, connection: Connection, command: Command) -> None:
+        """300: the groups that subscribe to a topic or have offsets in it."""
+        header = command.header(QueryTopicConsumersHeader)
+        groups = self._consumers(header.topic, sharing_only=header.sharing_only)
+        may = self._context.may
+        shown = [name for name in sorted(groups) if may(command, Need(Kind.GROUP, name, SEE))]
+        connection.reply(command, body=encode_group_list(shown))
+
+    # --- inside -----------------------------------------------------------------------------
+
+    async def _put(self, configs: list[TopicConfig]) -> None:
+        wanted = {config.name: config for config in configs}
+        self._check_room(wanted.keys())
+        await change_in_turn(wanted, lambda name: self._put_one(wanted[name]))
+
+    async def _put_one(self, config: TopicConfig) -> None:
+        self._context.gate.check()
+        self._check_room({config.name})
+        await self._changes.put(config)
+        logger.info("topic put: topic=%s queues=%d", config.name, config.write_queue_count)
+
+    def _check_room(self, wanted: Set[str]) -> None:
+        limit = self._context.config.limits.topics_max
+        check_room("topics_max", limit, self._context.store.topics, wanted)
+
+    def _consumers(self, topic: str, *, sharing_only: bool) -> set[str]:
+        online = self._context.clients.groups_of_topic(topic, sharing_only=sharing_only)
+        return groups_with_offsets(self._context.store, topic).union(online)
+
+    def _topic(self, name: str) -> TopicConfig:
+        topic = self._context.store.topic(name)
+        if topic is None:
+            raise TopicNotFoundError(f"No topic in this broker. topic: {name}")
+        return topic
+
+    def _is_system(self, name: str) -> bool:
+        config = self._context.config
+        return names.is_system_topic(
+            name, cluster_name=config.cluster_name, broker_name=config.broker_name
+        )
+
+    def _checked(self, header: CreateTopicHeader) -> TopicConfig:
+        validate_topic(header.topic)
+        if self._is_system(header.topic):
+            raise InvalidParameterError(f"the topic[{header.topic}] is a system topic")
+        limit = self._context.config.limits.queue_count_max
+        for field, count in (
+            ("readQueueNums", header.read_queue_count),
+            ("writeQueueNums", header.write_queue_count),
+        ):
+            if not 0 < count <= limit:
+                raise InvalidParameterError(f"{field}[{count}] must lie in 1..{limit}")
+        if not 0 <= header.permission <= PERMISSION_MAX:
+            raise InvalidParameterError(
+                f"perm[{header.permission}] must lie in 0..{PERMISSION_MAX}"
+            )
+        if header.filter_type not in _FILTER_TYPES:
+            raise InvalidParameterError(f"topicFilterType[{header.filter_type}] is unknown")
+        existing = self._context.store.topic(header.topic)
+        attributes = change_attributes(
+            {} if existing is None else existing.attributes, header.attributes
+        )
+        parse_quotas(attributes)
+        return TopicConfig(
+            name=header.topic,
+            read_queue_count=header.read_queue_count,
+            write_queue_count=header.write_queue_count,
+            permission=header.permission,
+            topic_flags=header.topic_flags,
+            order=header.order,
+            filter_type=header.filter_type,
+            attributes=attributes,
+        )
+
+
+def _asked(config: TopicConfig) -> CreateTopicHeader:
+    """Returns what an element of a list asks for, as a request of its own does."""
+    changes = (f"{name}={value}" if value else name for name, value in config.attributes.items())
+    return topic_header(config, ",".join(changes))

@@ -1,0 +1,48 @@
+"""Half messages whose transactions are open when the log is about to drop them.
+
+They go into the state, where the end of the transaction finds them. Whoever holds up retention
+instead would let one producer that died fill the disks of all replicas.
+"""
+
+from __future__ import annotations
+
+from broker.context import BrokerContext
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.replicated.transaction_table import HalfRow, KeepHalves, halves_before, kept_message
+from dledger.errors import OffsetOutOfRangeError
+
+_LOOKED_AT_ONCE = 200
+_COMMAND_BYTES = 1 << 20
+
+
+async def keep_open_halves(context: BrokerContext, physical_offset: int) -> None:
+    """Has every replica keep the half messages before a place in the log. Serving leader only.
+
+    Raises:
+        DLedgerError: Not all of them are kept; the log must stay as it is.
+    """
+    store = context.store
+    if store.level < Level.SECOND_RELEASE:
+        return
+    start = 0
+    while halves := halves_before(store.rows, physical_offset, start=start, limit=_LOOKED_AT_ONCE):
+        messages: list[tuple[int, bytes]] = []
+        size_bytes = 0
+        for half_offset, half in halves:
+            stored = None if kept_message(store.rows, half_offset) else _read(context, half)
+            if stored is not None:
+                messages.append((half_offset, stored))
+                size_bytes += len(stored)
+            if size_bytes >= _COMMAND_BYTES:
+                break
+        if messages:
+            await context.raft.submit(encode_entry(KeepHalves(messages)))
+        start = half_offset + 1
+
+
+def _read(context: BrokerContext, half: HalfRow) -> bytes | None:
+    try:
+        return bytes(context.log.read(half.physical_offset, half.size_bytes))
+    except OffsetOutOfRangeError:
+        return None  # dropped by an earlier version

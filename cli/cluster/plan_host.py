@@ -1,0 +1,396 @@
+"""This host's part of a cluster's plan, as processes.
+
+Gives a replica of a plan that lives on this host a new life, whoever runs it there.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from broker.cluster.local_addresses import listen_host, own_hosts
+from broker.cluster.plan import ClusterPlan, NameserverEntry, ReplicaEntry
+from cli.cluster import systemd
+from cli.cluster.layout import GroupPlace, Layout, NameserverPlace, ReplicaPlace
+from cli.cluster.membership import GroupMembers
+from cli.cluster.status import GroupStatus, ask_cluster, questions
+from cli.cluster.supervisor import (
+    ProcessPlan,
+    StopResult,
+    Supervisor,
+    broker_process,
+    nameserver_process,
+)
+from cli.errors import CommandError, UsageError
+from dledger.client.sync.admin import Admin
+from dledger.clock import Clock, SystemClock
+from dledger.net.addresses import join_address, split_address
+from dledger.runtime.private_files import make_folder
+
+# Of a server that would end the same way again: wrong configuration, no member of its group.
+EXITS_FOR_GOOD = frozenset({2, 3})
+Place = TypeVar("Place", NameserverEntry, ReplicaEntry)
+
+RESTART_MIN_S, RESTART_MAX_S = 0.5, 30.0
+ASK_S = 1.0
+
+
+def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
+    """Returns the plan's hosts that are this machine.
+
+    Args:
+        plan: All hosts.
+        named: What the user says; found out if None.
+
+    Raises:
+        UsageError: None of them is.
+    """
+    known = plan.hosts()
+    if named is not None:
+        if named not in known:
+            raise UsageError(f"--host {named} is not in the plan, which has {', '.join(known)}")
+        return [named]
+    found = own_hosts(known)
+    if not found:
+        raise UsageError(
+            f"this machine is none of the plan's hosts ({', '.join(known)}), by its name or "
+            "addresses: say which one it is with --host"
+        )
+    return found
+
+
+def part_here(places: Sequence[Place], name: str | None, option: str) -> Place:
+    """Returns the nameserver or replica of that name or, without one, the only one of this host.
+
+    Raises:
+        UsageError: There is none, or more than one.
+    """
+    ids = ", ".join(place.id for place in places) or "none"
+    if name is not None:
+        for place in places:
+            if place.id == name:
+                return place
+        raise UsageError(f"{option} {name} is not in the plan, which has {ids}")
+    here = own_hosts([place.host for place in places])
+    found = [place for place in places if place.host in here]
+    if len(found) != 1:
+        what = f"{len(found)} of them live" if found else "none of them lives"
+        raise UsageError(f"choose one with {option}: {ids}; {what} on this host")
+    return found[0]
+
+
+def listen_address(place: NameserverEntry) -> str:
+    """Returns where a nameserver of this machine listens."""
+    port = (split_address(place.address) or ("", 0))[1]
+    return join_address(listen_host(place.host), port)
+
+
+def tls_options(plan: ClusterPlan) -> list[str]:
+    """Returns the options by which a nameserver trusts whom the brokers trust."""
+    options = {
+        "--tls": ("tls", "mode"),
+        "--tls-certificate": ("tls", "certificate"),
+        "--tls-key": ("tls", "key"),
+        "--tls-ca": ("tls", "ca"),
+        "--tls-client-certificates": ("tls", "client_certificates"),
+        "--credentials": ("access", "credentials"),
+    }
+    found = {name: plan.broker.get(table, {}).get(key) for name, (table, key) in options.items()}
+    found["--balancers"] = ",".join(plan.broker.get("balancers", []))
+    found["--access"] = plan.nameserver_access
+    return [part for name, value in found.items() if value for part in (name, str(value))]
+
+
+def planned_processes(
+    plan: ClusterPlan, path: Path, hosts: Collection[str], data: Path
+) -> list[ProcessPlan]:
+    """Returns how the processes of some hosts are started, nameservers first.
+
+    Args:
+        plan: Of the cluster.
+        path: Where it lies; brokers read it themselves.
+        hosts: Whose part is wanted.
+        data: Has a folder for each process.
+    """
+    processes = [
+        nameserver_process(data / place.id, listen_address(place), tls_options(plan))
+        for place in plan.nameservers
+        if place.host in hosts
+    ]
+    for replica in plan.replicas():
+        if replica.host in hosts:
+            home = data / replica.id
+            source = ("--cluster", str(path), "--replica", replica.id, "--data", str(home))
+            processes.append(broker_process(home, source))
+    return processes
+
+
+def plan_layout(plan: ClusterPlan) -> Layout:
+    """Returns who lives where."""
+    return Layout(
+        cluster_name=plan.cluster_name,
+        nameservers=tuple(
+            NameserverPlace(id=entry.id, address=entry.address) for entry in plan.nameservers
+        ),
+        groups=tuple(
+            GroupPlace(
+                name=group["broker_name"],
+                replicas=tuple(
+                    ReplicaPlace(
+                        id=entry["id"],
+                        address=entry["address"],
+                        raft_address=entry["raft_address"],
+                    )
+                    for entry in group["replicas"]
+                ),
+            )
+            for group in plan.groups
+        ),
+    )
+
+
+class HostPart:
+    """Runs processes and starts again what ends by itself."""
+
+    def __init__(self, processes: Sequence[ProcessPlan], clock: Clock | None = None) -> None:
+        """Takes what shall run; nothing is started yet."""
+        self._processes = processes
+        self._clock = clock or SystemClock()
+        self._supervisor = Supervisor(self._clock)
+        self._pauses = dict.fromkeys((process.name for process in processes), RESTART_MIN_S)
+        self._began: dict[str, float] = {}
+        self._due: dict[str, float] = {}  # when those that ended are started again
+        self._given_up: set[str] = set()
+
+    def start(self) -> list[str]:
+        """Starts what does not run; returns the names.
+
+        Raises:
+            CommandError: A process could not be started.
+        """
+        missing = self._supervisor.missing(self._processes)
+        for process in missing:
+            self._start(process)
+        return [process.name for process in missing]
+
+    def look(self, say: Callable[[str], None]) -> bool:
+        """Sees to processes that have ended: each is started again after a pause that grows.
+
+        Args:
+            say: Gets a line for each change.
+
+        Returns:
+            Whether anything runs or will run.
+        """
+        now = self._clock.monotonic()
+        for process in self._processes:
+            name = process.name
+            if name in self._given_up or self._supervisor.running_pid(process) is not None:
+                continue
+            if name not in self._due:
+                self._note_end(process, now, say)
+            elif now >= self._due[name]:
+                del self._due[name]
+                self._start(process)
+                say(f"{name} was started again")
+        return len(self._given_up) < len(self._processes)
+
+    def stop(self, grace_s: float) -> list[StopResult]:
+        """Stops the brokers, then the nameservers, to which they say goodbye."""
+        return self._supervisor.stop_servers(self._processes, grace_s)
+
+    def failures(self) -> dict[str, str]:
+        """Returns the processes that do not run, with the last lines of their logs."""
+        return self._supervisor.failures(self._processes)
+
+    def _start(self, process: ProcessPlan) -> None:
+        self._supervisor.start(process)
+        self._began[process.name] = self._clock.monotonic()
+
+    def _note_end(self, process: ProcessPlan, now: float, say: Callable[[str], None]) -> None:
+        pid = self._supervisor.last_pid(process)
+        code = None if pid is None else self._supervisor.exit_code(pid)
+        say(self._supervisor.describe_end(process))
+        if code in EXITS_FOR_GOOD:
+            self._given_up.add(process.name)
+            return
+        if now - self._began.get(process.name, now) > RESTART_MAX_S:
+            self._pauses[process.name] = RESTART_MIN_S  # it was well
+        pause_s = self._pauses[process.name]
+        self._due[process.name] = now + pause_s
+        self._pauses[process.name] = min(2 * pause_s, RESTART_MAX_S)
+
+
+class LeaderWatch:
+    """Says who leads the groups that have a replica here or, after a while, for whom they wait."""
+
+    def __init__(
+        self,
+        plan: ClusterPlan,
+        hosts: Collection[str],
+        patience_s: float,
+        clock: Clock | None = None,
+    ) -> None:
+        """Prepares asking.
+
+        Args:
+            plan: Of the cluster.
+            hosts: Those that are this machine.
+            patience_s: Before that no word is said of a group without a leader.
+            clock: For it.
+        """
+        here = [replica for replica in plan.replicas() if replica.host in hosts]
+        groups = {replica.broker_name for replica in here}
+        self._here = {replica.id for replica in here}
+        self._questions = [each for each in questions(plan_layout(plan)) if each.group in groups]
+        self._clock = clock or SystemClock()
+        self._told: dict[str, str] = {}
+        self._due = self._clock.monotonic() + patience_s
+        self._next = 0.0
+
+    def look(self, say: Callable[[str], None]) -> bool:
+        """Asks all replicas, at most once a second; says what has changed.
+
+        Returns:
+            Whether something has been said of every group.
+        """
+        now = self._clock.monotonic()
+        if now >= self._next:
+            self._next = now + ASK_S
+            for group in ask_cluster([], self._questions, timeout_s=ASK_S).groups:
+                text = describe_leader(group, self._here)
+                if self._told.get(group.name) != text and (group.leader or now >= self._due):
+                    self._told[group.name] = text
+                    say(text)
+        return len(self._told) == len({question.group for question in self._questions})
+
+
+def describe_leader(group: GroupStatus, here: Collection[str] = ()) -> str:
+    """Returns who leads a group, or why nobody does and what helps.
+
+    Args:
+        group: As it was asked.
+        here: The replicas of this machine.
+    """
+    if group.leader is not None:
+        return f"{group.name} serves, led by {group.leader}"
+    if starting := [r.id for r in group.replicas if not r.answers and r.id in here]:
+        return f"{group.name}: still starting on this host: {', '.join(starting)}"
+    silent = [f"{r.id} ({r.address})" for r in group.replicas if not r.answers]
+    needed = len(group.replicas) // 2 + 1
+    if len(group.replicas) - len(silent) < needed:
+        return (
+            f"{group.name} has no leader yet: {needed} of its {len(group.replicas)} replicas must "
+            f"run and reach each other, but there is no answer from {' and '.join(silent)}. Start "
+            "them there with `dledger cluster start`, and let these ports through the firewall"
+        )
+    places = ", ".join(replica.raft_address for replica in group.replicas)
+    return (
+        f"{group.name} has no leader although enough of its replicas answer: see in their logs "
+        f"whether they reach each other at {places}"
+    )
+
+
+_GRACE_S = 60.0
+
+
+def join_planned(
+    path: Path,
+    plan: ClusterPlan,
+    name: str | None,
+    *,
+    group: str | None = None,
+    timeout_s: float,
+    say: Callable[[str], None],
+) -> str:
+    """Has a replica leave its group if it was in it, and join it with nothing; starts it.
+
+    Args:
+        path: Where the plan lies.
+        plan: Of the cluster.
+        name: Which replica; None: the only one of this host.
+        group: Whose it must be, if that matters.
+        timeout_s: How long it may take to catch up.
+        say: Gets a line for every step.
+
+    Returns:
+        Its name, when it votes.
+
+    Raises:
+        UsageError: No such replica lives here.
+        DLedgerError: The others have no majority, or the leader refused: nothing was done here.
+        CommandError: It did not catch up in time, or cannot be started.
+    """
+    places = [each for each in plan.replicas() if group in (None, each.broker_name)]
+    if not places:
+        raise UsageError(f"{path} has no group {group}")
+    place = part_here(places, name, "REPLICA")
+    settings = plan.config(place)
+    runner = _Runner(path, plan, place.id, place.host)
+    runner.check_user(plan.data_directory)
+    with Admin(nameserver=plan.nameserver_addresses) as admin:
+        members = GroupMembers(admin, place.broker_name, say)
+        members.check_majority_without(place.id)
+        runner.stop()
+        _own_root(plan.data_directory)
+        own = settings.replica
+        member = members.join(own.id, own.address, own.raft_address, settings.data_directory)
+        runner.start()
+        say(f"{place.id} started")
+        members.wait_voter(member, timeout_s, runner.why_down)
+    return place.id
+
+
+class _Runner:
+    """Stops and starts a replica of this host: by systemd, or as `cluster start` does."""
+
+    def __init__(self, path: Path, plan: ClusterPlan, name: str, host: str) -> None:
+        self._unit = systemd.unit_of("broker", name)
+        found = planned_processes(plan, path, [host], plan.data_directory)
+        [self._process] = [process for process in found if process.name == name]
+        self._supervisor = Supervisor(SystemClock())
+
+    def check_user(self, root: Path) -> None:
+        """Refuses root where the servers are another user's: it could not read what root writes.
+
+        Raises:
+            UsageError: They are, and systemd does not run them.
+        """
+        if self._unit is None and os.geteuid() == 0 and root.exists() and root.stat().st_uid != 0:
+            raise UsageError(f"run this as the user who owns {root} and runs the servers")
+
+    def stop(self) -> None:
+        if self._unit is not None:
+            systemd.systemctl("stop", self._unit)
+        else:
+            self._supervisor.stop_all([self._process], _GRACE_S)
+
+    def start(self) -> None:
+        if self._unit is not None:
+            systemd.systemctl("reset-failed", self._unit)
+            systemd.systemctl("start", self._unit)
+        else:
+            self._supervisor.start(self._process)
+
+    def why_down(self) -> str | None:
+        if self._unit is not None or self._supervisor.running_pid(self._process) is not None:
+            return None
+        return f"{self._process.name} ended; see {self._process.log_path}"
+
+
+def _own_root(root: Path) -> None:
+    """Makes the folder in which a host keeps its part, if its disk is a new one.
+
+    Raises:
+        CommandError: It cannot be made.
+    """
+    try:
+        make_folder(root)
+        user = systemd.unit_user("broker")
+        if user is not None and os.geteuid() == 0:
+            shutil.chown(root, user, user)
+    except (OSError, LookupError) as error:
+        raise CommandError(f"{root}: {error}") from error

@@ -1,0 +1,1 @@
+"""The subcommands of `dledger`, one module per command or command group."""

@@ -1,0 +1,375 @@
+"""`dledger backup` and `dledger restore`: a group's data elsewhere, and a new group from it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cli.cluster import probe
+from cli.cluster.layout import ClusterSpec, plan
+from cli.cluster.local_files import load_layout, save_layout
+from cli.errors import CommandError, UsageError
+from cli.options import DEFAULT_DATA, JsonOption, hosts_plan, trusted, trusted_replica
+from cli.output import note, say, say_json
+from cli.shell import command_line
+from dledger.config import expand_path
+
+if TYPE_CHECKING:
+    from broker.config import BrokerConfig
+
+SETTLE_S = 10.0
+_NOTE_S = 2.0
+
+DataPlace = Annotated[
+    Path | None,
+    typer.Option(
+        "--data", metavar="DIR", parser=expand_path, help=f"Of `dledger up`; {DEFAULT_DATA}."
+    ),
+]
+ConfigFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--config", metavar="FILE", parser=expand_path, help="Or the broker.toml of one replica."
+    ),
+]
+PlanFile = Annotated[
+    Path | None,
+    typer.Option("--cluster", metavar="FILE", parser=expand_path, help="Or the plan of a cluster."),
+]
+
+
+Survivor = Annotated[
+    str | None,
+    typer.Option(
+        "--survivor",
+        metavar="REPLICA",
+        help="Copy what this replica holds, if its group has lost its majority for good.",
+    ),
+]
+
+
+def backup(
+    target: Annotated[Path, typer.Argument(metavar="FOLDER", parser=expand_path)],
+    data: DataPlace = None,
+    config: ConfigFile = None,
+    cluster: PlanFile = None,
+    survivor: Survivor = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Back up broker groups while they serve.
+
+    The backup has everything that was acknowledged before it began: messages, topics, offsets,
+    delayed messages, transactions and users. The next backup to the same FOLDER copies only new
+    and changed files. Run it on a machine that has replicas of each group.
+
+    If a group has lost more than half of its replicas for good, --survivor copies everything that
+    one remaining replica holds, so that you can restore a new group from it. It says what may be
+    missing.
+    """
+    if survivor is not None:
+        _back_up_survivor(survivor, target, list(_configs(data, config, cluster, survivor)))
+        return
+    from broker.backup.create import take_backup
+    from broker.backup.manifest import read_manifest
+    from dledger.client.sync.admin import Admin
+
+    done = []
+    for name, replicas in _by_group(_configs(data, config, cluster, None)).items():
+        earlier = read_manifest(target / name)
+        taken_ms = int(time.time() * 1000)  # before the commit index is read, which must cover it
+        settings, commit_index = _source(
+            name, replicas, "" if earlier is None else earlier.replica_id
+        )
+        with Admin(nameserver=";".join(settings.nameservers)) as admin:
+            members = admin.replicas(name)
+        _wait_replicated(settings, commit_index)
+        manifest = take_backup(
+            settings,
+            target / name,
+            members,
+            taken_ms=taken_ms,
+            commit_index=commit_index,
+            progress=_Progress(name),
+        )
+        done.append(
+            {
+                "group": name,
+                "replica": manifest.replica_id,
+                "entries": manifest.last_index,
+                "bytes": sum(
+                    path.stat().st_size for path in (target / name).rglob("*") if path.is_file()
+                ),
+                "taken_ms": taken_ms,
+            }
+        )
+        if not json_output:
+            at = (
+                datetime.fromtimestamp(taken_ms / 1000)
+                .astimezone()
+                .isoformat(timespec="milliseconds")
+            )
+            say(f"{name}: everything acknowledged before {at} is in {target / name}")
+    if json_output:
+        say_json(done)
+
+
+Replica = Annotated[
+    str | None,
+    typer.Option("--replica", help="Which replica of the plan; default: all of this host."),
+]
+Until = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help="Restore the state after the last message before this time, as 2026-01-31T12:00.",
+    ),
+]
+PortBase = Annotated[
+    int | None, typer.Option("--port-base", help="With --data: the nameserver's port.")
+]
+
+
+def restore(
+    source: Annotated[Path, typer.Argument(metavar="FOLDER", parser=expand_path)],
+    data: DataPlace = None,
+    config: ConfigFile = None,
+    cluster: PlanFile = None,
+    replica: Replica = None,
+    until: Until = None,
+    replicas: Annotated[int, typer.Option(help="With --data: replicas of each group.")] = 3,
+    port_base: PortBase = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Create the data of a new cluster from a backup.
+
+    Run it for every replica of the new cluster before its first start, with the same FOLDER and
+    --until. The new cluster may have other addresses. With --data it also creates the plan of a
+    cluster for `dledger up`.
+    """
+    from broker.backup.manifest import read_manifest
+    from broker.backup.restore import restore_replica
+
+    folders = sorted(path for path in source.iterdir() if (path / "log").is_dir())
+    groups = [path.name for path in folders if read_manifest(path) is not None]
+    if not groups:
+        raise UsageError(f"{source} holds no backup")
+    until_ms = None if until is None else _moment_ms(until)
+    if data is not None:
+        if unfinished := [path for path in folders if path.name not in groups]:
+            raise CommandError(
+                f"{unfinished[0]} is an unfinished backup: take it again, or move it away to "
+                "restore the other groups without it"
+            )
+        _plan_local(data, source, groups, replicas, port_base)
+    done = []
+    configs = list(_configs(data, config, cluster, replica))
+    for name, settings in ((settings.broker_name, settings) for settings in configs):
+        _check_held(source, groups, name)
+        _check_alone(settings)
+    for settings in configs:
+        restore_replica(source / settings.broker_name, settings, until_ms=until_ms)
+        done.append({"replica": settings.replica_id, "directory": str(settings.data_directory)})
+        if not json_output:
+            say(f"{settings.replica_id}: restored in {settings.data_directory}")
+    if json_output:
+        say_json(done)
+    elif data is not None:
+        say(f"start it: {command_line('up', data=str(data))}")
+
+
+def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
+    """Returns the runtime information of the group's replicas that respond, by replica id."""
+    tables = {place.id: probe.broker_runtime(place.address) for place in settings.replicas}
+    for table in list(tables.values()):  # the settings do not list replicas that were added later
+        for name, address in probe.member_addresses(table or {}).items():
+            if tables.get(name) is None:
+                tables[name] = probe.broker_runtime(address)
+    return {name: table for name, table in tables.items() if table is not None}
+
+
+def _leaders(running: dict[str, dict[str, str]]) -> list[dict[str, str]]:
+    """Returns those that say that they lead: for a moment there may be two."""
+    return [table for table in running.values() if table.get("raftServing") == "true"]
+
+
+def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> None:
+    """Copies what one replica holds, and says how to go on."""
+    from broker.backup.disaster_recovery import back_up_survivor, last_written_s
+
+    settings = next((settings for settings in found if settings.replica_id == name), None)
+    if settings is None:
+        names = ", ".join(settings.replica_id for settings in found)
+        raise UsageError(f"there is no replica {name} here, only {names}")
+    group = settings.broker_name
+    deadline = time.monotonic() + SETTLE_S
+    while leaders := _leaders(_running(settings)):
+        if time.monotonic() > deadline:
+            text = f"{group} has a leader, {leaders[0]['replicaId']}: omit --survivor"
+            raise CommandError(text)
+        time.sleep(0.5)  # one that has just lost the others may not know it yet
+    manifest = back_up_survivor(settings, target / group, progress=_Progress(group))
+    written = datetime.fromtimestamp(last_written_s(settings)).astimezone()
+    say(
+        f"{group}: everything that {name} holds is in {target / group}, up to entry "
+        f"{manifest.last_index} of term {manifest.last_term}"
+    )
+    say(
+        f"its log was last written at {written.isoformat(timespec='seconds')}: what the lost "
+        "replicas acknowledged without it is missing"
+    )
+    say(
+        "if other replicas are left, back them up too, and use the copy with the highest term, "
+        "then the highest entry"
+    )
+    say(f"then stop what is left of {group} for good, move its data away, and create a new group:")
+    say(f"    {command_line('restore', str(target), cluster='PLAN')}      on each host of the plan")
+
+
+class _Progress:
+    """Tells now and then how far a copy is."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._next_s = time.monotonic() + _NOTE_S
+
+    def __call__(self, done: int, total: int) -> None:
+        if time.monotonic() >= self._next_s:
+            self._next_s = time.monotonic() + _NOTE_S
+            note(f"{self._name}: {done >> 20} of {total >> 20} MiB")
+
+
+def _configs(
+    data: Path | None, config: Path | None, cluster: Path | None, replica: str | None
+) -> Iterator[BrokerConfig]:
+    """Yields the settings of the replicas that are meant."""
+    from broker.config import load_broker_config
+
+    if sum(place is not None for place in (data, config, cluster)) > 1:
+        raise UsageError("give one of --data, --config and --cluster")
+    if config is not None:
+        yield trusted_replica(load_broker_config(config))
+    elif cluster is not None:
+        from broker.cluster.local_addresses import own_hosts
+        from cli.cluster.plan_host import part_here
+
+        planned = trusted(hosts_plan(cluster.absolute()))
+        places = list(planned.replicas())
+        if replica is not None:
+            places = [part_here(places, replica, "--replica")]
+        else:
+            here = own_hosts([place.host for place in places])
+            places = [place for place in places if place.host in here]
+        if not places:
+            raise UsageError(f"no replica of {cluster} lives on this host; name one with --replica")
+        yield from (planned.config(place) for place in places)
+    else:
+        home = data or DEFAULT_DATA
+        layout = load_layout(home)
+        if layout is None:
+            raise UsageError(f"{home} holds no cluster; see --data, --config and --cluster")
+        yield from (
+            load_broker_config(home / place.id / "broker.toml") for _, place in layout.replicas()
+        )
+
+
+def _by_group(configs: Iterator[BrokerConfig]) -> dict[str, list[BrokerConfig]]:
+    found: dict[str, list[BrokerConfig]] = {}
+    for settings in configs:
+        found.setdefault(settings.broker_name, []).append(settings)
+    return found
+
+
+def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerConfig, int]:
+    """Returns the replica to read, and up to which entry the group has committed.
+
+    That is the one of an earlier backup, which can be continued, otherwise the leader.
+    """
+    running = _running(here[0])
+    leaders = _leaders(running)
+    if not leaders:
+        raise CommandError(f"{name} has no leader, so nobody knows what was acknowledged")
+    leader = max(leaders, key=lambda table: int(table.get("raftTerm", 0)))
+    _check_leadership(name, leader, running)
+    mine = [settings for settings in here if settings.replica_id in running]
+    if not mine:
+        raise CommandError(f"no replica of {name} runs here")
+    wanted = (earlier, leader.get("replicaId"))
+    chosen = next((s for each in wanted for s in mine if s.replica_id == each), mine[0])
+    return chosen, int(leader["commitIndex"])
+
+
+def _check_leadership(
+    name: str, leader: dict[str, str], running: dict[str, dict[str, str]]
+) -> None:
+    """Refuses a leader that may have been replaced: its commit index could be stale."""
+    voters = leader.get("raftVoters", "").split(";")
+    term = int(leader.get("raftTerm", 0))
+    confirming = [v for v in voters if v in running and int(running[v].get("raftTerm", 0)) <= term]
+    if 2 * len(confirming) <= len(voters):
+        raise CommandError(
+            f"only {len(confirming)} of {len(voters)} voters confirm that {leader['replicaId']} "
+            f"leads {name}, so the backup might be incomplete; try again when a majority responds"
+        )
+
+
+def _wait_replicated(settings: BrokerConfig, commit_index: int) -> None:
+    """Waits until a replica's log holds the group's committed entries."""
+    deadline = time.monotonic() + SETTLE_S
+    while True:
+        table = probe.broker_runtime(settings.replica.address) or {}
+        # The durable index alone may count entries of a deposed leader.
+        if min(int(table.get(key, 0)) for key in ("durableIndex", "commitIndex")) >= commit_index:
+            return
+        if time.monotonic() > deadline:
+            raise CommandError(f"{settings.replica_id} is too far behind its leader")
+        time.sleep(0.05)
+
+
+def _check_alone(settings: BrokerConfig) -> None:
+    """Refuses a group that clients would take for one that lives."""
+    name = settings.broker_name
+    for nameserver in settings.nameservers:
+        addresses = (probe.cluster_addresses(nameserver) or {}).get(name, {})
+        alive = [address for address in addresses.values() if probe.broker_runtime(address)]
+        if alive:
+            raise CommandError(
+                f"a group {name} runs at {alive[0]} and is registered with the nameserver "
+                f"{nameserver}, which cannot tell the two apart: use other nameservers, or "
+                "stop that group for good"
+            )
+    if probe.broker_runtime(settings.replica.address) is not None:
+        raise CommandError(f"another process already serves at {settings.replica.address}")
+
+
+def _check_held(source: Path, groups: Sequence[str], name: str) -> None:
+    if name not in groups:
+        raise UsageError(
+            f"{source} has no group {name}, only {', '.join(groups)}: if another machine has "
+            "backed it up, copy that group's folder into this one"
+        )
+
+
+def _plan_local(
+    data: Path, source: Path, groups: Sequence[str], replicas: int, port_base: int | None
+) -> None:
+    if load_layout(data) is not None:
+        raise UsageError(f"{data} already holds a cluster; restore into a new folder")
+    spec = ClusterSpec(groups=len(groups), replicas=replicas)
+    if port_base is not None:
+        spec = ClusterSpec(groups=len(groups), replicas=replicas, port_base=port_base)
+    layout = plan(spec)
+    for group in layout.groups:
+        _check_held(source, groups, group.name)  # a plan that stays would be in the way
+    save_layout(data, layout)
+
+
+def _moment_ms(text: str) -> int:
+    try:
+        return int(datetime.fromisoformat(text.strip()).timestamp() * 1000)
+    except (ValueError, OverflowError, OSError):
+        raise UsageError(f"--until must be a time as 2026-01-31T12:00, not {text[:40]!r}") from None

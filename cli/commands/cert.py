@@ -1,0 +1,185 @@
+"""`dledger cert`: certificates for a cluster, and what is in a file."""
+
+from __future__ import annotations
+
+import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cli.errors import CommandError, UsageError
+from cli.options import JsonOption
+from cli.output import note, say, say_json, say_table
+from dledger.config import expand_path
+from dledger.runtime.private_files import PRIVATE, PUBLIC, make_folder, write_whole
+
+if TYPE_CHECKING:
+    from dledger.tls.certificates import Issued
+    from dledger.tls.pem import Certificate
+
+app = typer.Typer(help="Create and show certificates for TLS.", no_args_is_help=True)
+
+AUTHORITY, AUTHORITY_KEY = "ca.pem", "ca.key"
+_SOON = datetime.timedelta(days=30)
+
+
+@app.callback()
+def _cert() -> None:
+    """Create and show certificates for TLS."""
+
+
+Hosts = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="HOST[,HOST...]...",
+        help="All names and addresses of one server, separated by commas.",
+    ),
+]
+Clients = Annotated[
+    list[str] | None,
+    typer.Option("--client", metavar="NAME", help="Also create one for this client. Repeatable."),
+]
+Directory = Annotated[
+    Path,
+    typer.Option("--dir", metavar="DIR", parser=expand_path, help="Where the files go."),
+]
+Days = Annotated[
+    int,
+    typer.Option("--days", min=1, max=3650, help="For how many days the certificates are valid."),
+]
+
+
+@app.command("create")
+def create(
+    hosts: Hosts = None,
+    clients: Clients = None,
+    directory: Directory = Path("certificates"),
+    days: Days = 825,
+    json_output: JsonOption = False,
+) -> None:
+    """Create certificates for servers and clients, and the authority that signs them.
+
+    If DIR already has an authority, it is used again. So the same command renews certificates;
+    running servers read the new files by themselves. Keep ca.key away from the servers.
+    """
+    servers = [_names(text) for text in hosts or ()]
+    if not servers and not clients:
+        raise UsageError("name at least one HOST, or a client with --client")
+    files = [names[0] for names in servers] + list(clients or ())
+    for name in files:
+        if name in (".", "..") or "/" in name or f"{name}.pem" == AUTHORITY:
+            raise UsageError(f"{name!r} cannot be the name of a file")
+        if files.count(name) > 1:
+            raise UsageError(f"{name} is named twice")
+    from dledger.tls.certificates import make_certificate
+
+    authority, is_new = _authority(directory)
+    issued = {
+        names[0]: make_certificate(authority, names[0], names, days=days) for names in servers
+    }
+    issued |= {name: make_certificate(authority, name, days=days) for name in clients or ()}
+    if is_new:  # only now: what cannot be made leaves nothing behind
+        _keep_authority(directory, authority)
+    written = [_write(directory / f"{name}.pem", each.pem) for name, each in issued.items()]
+    if json_output:
+        say_json({"ca": str(directory / AUTHORITY), "certificates": [str(p) for p in written]})
+        return
+    for path in written:
+        say(str(path))
+    note(f"broker.toml: [tls] certificate = one of these, ca = {str(directory / AUTHORITY)!r}")
+
+
+@app.command("show")
+def show(
+    files: Annotated[
+        list[Path], typer.Argument(metavar="FILE...", parser=expand_path, help="PEM files.")
+    ],
+    json_output: JsonOption = False,
+) -> None:
+    """Show for which hosts and until when certificates are valid.
+
+    Exit code 1 if one has expired.
+    """
+    from dledger.tls.pem import read_certificates
+
+    now = datetime.datetime.now(datetime.UTC)
+    found = [(path, each) for path in files for each in read_certificates(path)]
+    if json_output:
+        say_json([_fields(path, each) for path, each in found])
+    else:
+        rows = [
+            [
+                str(path),
+                each.name,
+                each.kind + (" + key" if each.has_key else ""),
+                " ".join(each.hosts),
+                "itself" if each.issuer == each.name else each.issuer,
+                _until(each, now),
+            ]
+            for path, each in found
+        ]
+        say_table(["file", "name", "kind", "hosts", "signed by", "until"], rows)
+    expired = [str(path) for path, each in found if each.ends <= now]
+    if expired:
+        raise CommandError(f"expired: {', '.join(dict.fromkeys(expired))}")
+
+
+def _names(text: str) -> list[str]:
+    names = [name.strip() for name in text.split(",") if name.strip()]
+    if not names:
+        raise UsageError(f"{text!r} names no host")
+    return names
+
+
+def _authority(directory: Path) -> tuple[Issued, bool]:
+    """Returns the authority in a directory, or a new one; and whether it is new."""
+    from dledger.tls.certificates import Issued, make_authority
+
+    certificate, key = directory / AUTHORITY, directory / AUTHORITY_KEY
+    if not certificate.exists() and not key.exists():
+        return make_authority(f"dledger {datetime.datetime.now(datetime.UTC):%Y-%m-%d}"), True
+    try:
+        return Issued(certificate=certificate.read_bytes(), key=key.read_bytes()), False
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from error
+
+
+def _keep_authority(directory: Path, authority: Issued) -> None:
+    try:
+        make_folder(directory)
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from error
+    key = _write(directory / AUTHORITY_KEY, authority.key)
+    certificate = _write(directory / AUTHORITY, authority.certificate, mode=PUBLIC)
+    note(f"new authority: {certificate}; keep its key, {key}, away from servers")
+
+
+def _write(path: Path, content: bytes, mode: int = PRIVATE) -> Path:
+    try:
+        write_whole(path, content, mode)
+    except OSError as error:
+        raise CommandError(f"cannot write {path}: {error.strerror or error}") from error
+    return path
+
+
+def _until(certificate: Certificate, now: datetime.datetime) -> str:
+    day = f"{certificate.ends:%Y-%m-%d}"
+    if certificate.ends <= now:
+        return f"{day}: EXPIRED"
+    left = certificate.ends - now
+    return f"{day}: {left.days} days left" if left < _SOON else day
+
+
+def _fields(path: Path, certificate: Certificate) -> dict[str, object]:
+    return {
+        "file": str(path),
+        "name": certificate.name,
+        "kind": certificate.kind,
+        "hosts": list(certificate.hosts),
+        "signedBy": certificate.issuer,
+        "from": certificate.begins.isoformat(),
+        "until": certificate.ends.isoformat(),
+        "sha256": certificate.fingerprint,
+        "hasKey": certificate.has_key,
+    }

@@ -1,0 +1,322 @@
+"""`dledger cluster init|show|start|stop`: a cluster on several hosts, by one plan."""
+
+from __future__ import annotations
+
+import time
+import tomllib
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cli.cluster.layout import ClusterSpec
+from cli.cluster.local import STOP_GRACE_S, LocalCluster
+from cli.commands.up import say_stopped, stop_or_kill, stop_signals, tell_stopped
+from cli.errors import CommandError, UsageError
+from cli.options import (
+    PLAN_NAME,
+    PLAN_PLACES,
+    JsonOption,
+    NameserverOption,
+    find_plan,
+    hosts_plan,
+    nameserver_list,
+    trusted,
+)
+from cli.output import note, say, say_json, say_table
+from dledger.config import build_config, expand_path, read_toml
+from dledger.runtime.private_files import PUBLIC, make_folder, write_file
+
+if TYPE_CHECKING:
+    from broker.cluster.plan import ClusterPlan
+
+app = typer.Typer(help="Plan and run a cluster on several hosts.", no_args_is_help=True)
+
+_CHECK_S = 0.25
+
+PlanOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--cluster",
+        metavar="FILE",
+        parser=expand_path,
+        help=f"The plan; by default ./{PLAN_NAME}, else {PLAN_PLACES[1]}.",
+    ),
+]
+HostsOption = Annotated[
+    str | None,
+    typer.Option(
+        "--hosts",
+        metavar="A,B,C",
+        help="Create the plan first if there is none, as `dledger cluster init` does.",
+    ),
+]
+HostOption = Annotated[
+    str | None,
+    typer.Option("--host", help="Which host of the plan this is, if its addresses do not say."),
+]
+RootOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--data", metavar="DIR", parser=expand_path, help="Data directory, instead of the plan's."
+    ),
+]
+
+
+@app.callback()
+def _cluster() -> None:
+    """Plan and run a cluster on several hosts."""
+
+
+InitHosts = Annotated[
+    str,
+    typer.Option(
+        "--hosts",
+        metavar="A,B,C",
+        help="Names or addresses of the hosts, as all hosts and clients reach them.",
+    ),
+]
+Groups = Annotated[
+    int | None,
+    typer.Option("--groups", help="Number of broker groups; default: enough to use every host."),
+]
+InitReplicas = Annotated[
+    int | None,
+    typer.Option(
+        "--replicas", help="Replicas of each group: 1, 3 or 5. Default: 3, on a single host 1."
+    ),
+]
+Nameservers = Annotated[
+    int | None,
+    typer.Option(
+        "--nameservers",
+        help="Number of nameservers; default: one on each of the first three hosts.",
+    ),
+]
+NameserverHosts = Annotated[
+    str | None,
+    typer.Option(
+        "--nameserver-hosts",
+        metavar="X,Y",
+        help="Hosts of the nameservers, if they are others.",
+    ),
+]
+InitData = Annotated[
+    str, typer.Option("--data", metavar="DIR", help="Data directory on each host.")
+]
+Output = Annotated[
+    Path,
+    typer.Option(
+        "--output", metavar="FILE", parser=expand_path, help="Where to write it; - prints it."
+    ),
+]
+Secure = Annotated[
+    bool,
+    typer.Option(
+        "--secure",
+        help="Set up TLS and users, and write a folder with the files for each host.",
+    ),
+]
+
+
+@app.command("init")
+def init(
+    hosts: InitHosts,
+    groups: Groups = None,
+    replicas: InitReplicas = None,
+    nameservers: Nameservers = None,
+    nameserver_hosts: NameserverHosts = None,
+    name: Annotated[str, typer.Option("--name", help="Name of the cluster.")] = "DefaultCluster",
+    data: InitData = "/var/lib/dledger",
+    output: Output = Path(PLAN_NAME),
+    secure: Secure = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+    json_output: JsonOption = False,
+) -> None:
+    """Write the plan of a new cluster: which replica and nameserver runs on which host.
+
+    The same options always give the same file, so you can copy it to the hosts or create it on
+    each.
+    """
+    from broker.cluster.plan import ClusterPlan
+    from cli.cluster.plan_builder import Wanted, make_plan, plan_text, split_hosts
+    from cli.cluster.security_files import HOST_FOLDERS, secure_settings, write_host_folders
+
+    wanted = Wanted(
+        hosts=split_hosts(hosts),
+        groups=groups,
+        replicas=replicas,
+        nameservers=nameservers,
+        nameserver_hosts=split_hosts(nameserver_hosts, "--nameserver-hosts")
+        if nameserver_hosts is not None
+        else (),
+        cluster_name=name,
+        data_directory=data,
+        settings=secure_settings() if secure else {},
+    )
+    text = plan_text(make_plan(wanted))
+    plan = build_config(ClusterPlan, tomllib.loads(text))
+    if str(output) == "-":
+        say(text.rstrip())
+        return
+    if output.exists() and output.read_text(encoding="utf-8") != text and not force:
+        raise UsageError(f"{output} holds another plan; replace it with --force")
+    write_file(output, text.encode(), PUBLIC)
+    folder = output.parent / HOST_FOLDERS
+    if secure:
+        write_host_folders(folder, plan.hosts(), text, is_quiet=json_output)
+    if json_output:
+        say_json({"plan": str(output), "host_folders": str(folder) if secure else None})
+        return
+    _say_plan(plan)
+    if secure:
+        say(
+            f"Copy the content of {folder}/HOST to /etc/dledger on that host, and start its "
+            "servers:"
+        )
+    else:
+        say(f"written to {output}. Copy the file to every host, and start its servers there:")
+    say("  dledger service install   as systemd's services, or")
+    say("  dledger cluster start     in the foreground")
+
+
+@app.command("show")
+def show(
+    nameserver: NameserverOption = None,
+    cluster: PlanOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Print the plan of a running cluster, even if it was set up without one.
+
+    With --cluster it prints what that file says, and asks no server.
+    """
+    if cluster is not None:
+        path, plan = load(cluster)
+        if json_output:
+            say_json(read_toml(path))
+        else:
+            _say_plan(plan)
+        return
+    from cli.cluster.plan_builder import plan_text, running_plan
+
+    found = running_plan(nameserver_list(nameserver))
+    if json_output:
+        say_json(found)
+    else:
+        say(plan_text(found).rstrip())
+
+
+Detach = Annotated[bool, typer.Option("--detach", help="Leave the processes running and return.")]
+Timeout = Annotated[float, typer.Option("--timeout", help="Seconds to wait for leaders.")]
+
+
+@app.command("start")
+def start(
+    cluster: PlanOption = None,
+    hosts: HostsOption = None,
+    host: HostOption = None,
+    data: RootOption = None,
+    detach: Detach = False,
+    timeout: Timeout = 10.0,
+    json_output: JsonOption = False,
+) -> None:
+    """Start this host's nameserver and replicas.
+
+    They run in the foreground until Ctrl-C, and are restarted if they end.
+    """
+    from cli.cluster.plan_host import HostPart, LeaderWatch, hosts_here, planned_processes
+
+    path, plan = load(cluster, hosts)
+    for text in plan.advice():
+        note(f"warning: {text}")
+    root = (data or plan.data_directory).absolute()
+    here = hosts_here(plan, host)
+    processes = planned_processes(plan, path, here, root)
+    try:
+        make_folder(root)
+    except OSError as error:
+        text = f"cannot write {root}: {error.strerror}; take another directory with --data"
+        raise CommandError(text) from error
+    part, leaders = HostPart(processes), LeaderWatch(plan, here, timeout)
+    with stop_signals(detach) as stopping:
+        started = part.start()
+        try:
+            said = note if json_output else say
+            said(f"{', '.join(here)}: started {', '.join(started) or 'nothing, all of it runs'}")
+            if detach:
+                while not leaders.look(said):
+                    if failures := part.failures():
+                        raise CommandError("\n".join(failures.values()))
+                    time.sleep(_CHECK_S)
+                said(f"stop them with: dledger cluster stop --data {root}")
+                if json_output:
+                    say_json({"hosts": here, "started": started})
+                return
+            note("Ctrl-C stops them.")
+            while part.look(note) and not stopping.wait(_CHECK_S):
+                leaders.look(said)
+        finally:
+            if not detach:
+                tell_stopped(stop_or_kill(part.stop), STOP_GRACE_S)
+
+
+@app.command("stop")
+def stop(
+    cluster: PlanOption = None,
+    data: RootOption = None,
+    grace: Annotated[
+        float, typer.Option("--grace", help="Seconds to wait before a process is killed.")
+    ] = STOP_GRACE_S,
+    json_output: JsonOption = False,
+) -> None:
+    """Stop what `dledger cluster start --detach` started on this host."""
+    root = data or load(cluster)[1].data_directory
+    results = LocalCluster(root, ClusterSpec()).stop(grace)
+    say_stopped(results, grace, json_output=json_output)
+
+
+def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan]:
+    """Returns the plan that a command means, and where it lies.
+
+    Args:
+        path: As given; looked for if None.
+        hosts: Of a new cluster: if there is no plan it is written.
+
+    Raises:
+        UsageError: There is none, or one of other hosts.
+        ConfigError: Something in it is wrong.
+    """
+    path = path or find_plan()
+    if hosts is not None:
+        path = _ensure_plan(path or Path(PLAN_NAME), hosts)
+    if path is None:
+        places = " nor ".join(str(place) for place in PLAN_PLACES)
+        raise UsageError(
+            f"there is neither {places}: make a plan with `dledger cluster init --hosts A,B,C`, "
+            "or name one with --cluster"
+        )
+    return path.absolute(), trusted(hosts_plan(path))
+
+
+def _ensure_plan(path: Path, hosts: str) -> Path:
+    """Writes the plan of a cluster of these hosts, unless it is there."""
+    from cli.cluster.plan_builder import Wanted, make_plan, plan_text, split_hosts
+
+    wanted = split_hosts(hosts)
+    if not path.exists():
+        write_file(path, plan_text(make_plan(Wanted(hosts=wanted))).encode(), PUBLIC)
+        note(f"{path.absolute()} was written")
+    elif set(planned := hosts_plan(path).hosts()) != set(wanted):
+        raise UsageError(
+            f"{path} is the plan of {','.join(planned)}: omit --hosts to use it, or replace it "
+            "with `dledger cluster init --force`"
+        )
+    return path
+
+
+def _say_plan(plan: ClusterPlan) -> None:
+    rows = [[entry.host, entry.id, "", entry.address] for entry in plan.nameservers]
+    rows += [[r.host, r.id, r.broker_name, r.address] for r in plan.replicas()]
+    order = plan.hosts()
+    rows.sort(key=lambda row: order.index(row[0]))
+    say_table(["host", "process", "group", "address"], rows)

@@ -1,0 +1,222 @@
+"""`dledger config show|set`: the settings that hold, defaults included."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cli.cluster import probe
+from cli.commands.cluster import PlanOption, load
+from cli.errors import CommandError, ExitCode, UsageError
+from cli.options import JsonOption, NameserverOption
+from cli.output import say, say_json, say_table
+from cli.runner import ask
+from dledger.codes import RequestCode, ResponseCode
+from dledger.config import expand_path
+
+app = typer.Typer(help="Show and change brokers' settings.", no_args_is_help=True)
+
+_CHANGE_S = 10.0
+# What every replica has for itself: not worth calling changed.
+_IDENTITY = frozenset(
+    {"replica_id", "replicas", "data_directory", "broker_name", "cluster_name", "nameservers"}
+)
+
+
+@app.callback()
+def _config() -> None:
+    """Show and change brokers' settings."""
+
+
+Config = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        metavar="FILE",
+        parser=expand_path,
+        help="Read a broker.toml instead of asking brokers.",
+    ),
+]
+Address = Annotated[
+    str | None, typer.Option("--address", metavar="HOST:PORT", help="A running replica.")
+]
+Changed = Annotated[bool, typer.Option("--changed", help="Only what differs from the defaults.")]
+
+
+@app.command("show")
+def show(
+    config: Config = None,
+    address: Address = None,
+    cluster: PlanOption = None,
+    changed: Changed = False,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Show the settings in effect and where each comes from.
+
+    Without --config, --cluster or --address the leaders of all broker groups are asked. With
+    --cluster each replica of the plan is shown as it will start.
+    """
+    from broker.config import parse_address
+
+    if sum(place is not None for place in (config, address, cluster)) > 1:
+        raise UsageError("--config, --cluster and --address exclude one another")
+    if cluster is not None:
+        found = _from_plan(cluster)
+    elif config is not None:
+        found = {str(config): _from_file(config)}
+    elif address is not None:
+        parse_address(address, "--address")
+        found = {address: _from_replica(address)}
+    else:
+        found = {place: _from_replica(place) for place in _leaders(nameserver)}
+    defaults = _defaults()
+    shown = {
+        place: {
+            name: value
+            for name, value in settings.items()
+            if not changed or (name not in _IDENTITY and defaults.get(name) != value)
+        }
+        for place, settings in found.items()
+    }
+    if json_output:
+        say_json(shown)
+        return
+    for place, settings in shown.items():
+        rows = [
+            [name, value, "" if defaults.get(name) == value else defaults.get(name, "")]
+            for name, value in settings.items()
+        ]
+        say_table(["setting", "value", "default, if another"], rows, title=place)
+
+
+@app.command("set")
+def set_(
+    settings: Annotated[
+        list[str],
+        typer.Argument(metavar="NAME=VALUE...", help="E.g. store.retention_hours=7d."),
+    ],
+    cluster: PlanOption = None,
+    group: Annotated[
+        str | None, typer.Option("--group", help="Only this broker group; default: all.")
+    ] = None,
+    address: Annotated[
+        str | None, typer.Option("--address", metavar="HOST:PORT", help="Only this replica.")
+    ] = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Change settings of running brokers, or of a plan with --cluster.
+
+    Settings of a broker group are replicated and go before every broker.toml and plan; others hold
+    on the asked replica until it stops. The value `default` resets them. In a plan, changes take
+    effect when the replicas start again; every host has its own copy of it.
+    """
+    changes = dict(map(_setting, settings))
+    if cluster is not None:
+        from cli.cluster.plan_editor import change_plan
+
+        if group or address:
+            raise UsageError("--cluster changes all replicas of the plan: edit it for one")
+        places = change_plan(cluster, changes)
+        text = f"{cluster} was changed: restart the replicas one at a time"
+    else:
+        places = [address] if address else _leaders(nameserver, group, changes=True)
+        _change_all(places, changes)
+        text = f"changed at {', '.join(places)}"
+    if json_output:
+        say_json({"changed": places, "settings": changes})
+    else:
+        say(text)
+
+
+# --- private ------------------------------------------------------------------------------------
+
+
+def _setting(text: str) -> tuple[str, str]:
+    name, is_there, value = text.partition("=")
+    if not is_there or not name.strip() or not value.strip():
+        raise UsageError(f"settings are NAME=VALUE, not {text!r}")
+    return name.strip(), value.strip()
+
+
+def _change_all(places: Sequence[str], changes: Mapping[str, str]) -> None:
+    """Has replicas change settings, one after the other.
+
+    Raises:
+        CommandError: One refuses, or does not answer. The text names those that were changed.
+    """
+    for count, place in enumerate(places):
+        try:
+            _change(place, changes)
+        except CommandError as error:
+            if not count:
+                raise
+            text = f"{error}; already changed at {', '.join(places[:count])}"
+            raise CommandError(text, ExitCode.UNKNOWN) from error
+
+
+def _change(address: str, changes: Mapping[str, str]) -> None:
+    """Has a replica change settings.
+
+    Raises:
+        CommandError: It refuses, and nothing was changed there; or it does not answer.
+    """
+    # As Java writes properties.
+    body = "".join(f"{name}={value}\n" for name, value in changes.items()).encode()
+    code = RequestCode.UPDATE_BROKER_CONFIG
+    answer = probe.call(address, code, body=body, timeout_s=_CHANGE_S)
+    probe.check_allowed(answer, address)
+    if answer is None:
+        text = f"{address} did not answer in time; look with `dledger config show`"
+        raise CommandError(text, ExitCode.UNKNOWN)
+    if answer.code != ResponseCode.SUCCESS:
+        raise CommandError(f"{address}: {answer.remark}")
+
+
+def _from_plan(path: Path) -> dict[str, dict[str, str]]:
+    from dledger.config import flatten_config
+
+    _, plan = load(path)
+    return {each.id: dict(flatten_config(plan.config(each))) for each in plan.replicas()}
+
+
+def _from_file(path: Path) -> dict[str, str]:
+    from broker.config import load_broker_config
+    from dledger.config import flatten_config
+
+    return dict(flatten_config(load_broker_config(path)))
+
+
+def _defaults() -> Mapping[str, str]:
+    from broker.config import BrokerConfig, ReplicaConfig
+    from dledger.config import flatten_config
+
+    replica = ReplicaConfig(id="a", address="h:1", raft_address="h:2")
+    config = BrokerConfig(replica_id="a", replicas=[replica], data_directory=Path())
+    return {name: value for name, value in flatten_config(config) if name not in _IDENTITY}
+
+
+def _from_replica(address: str) -> dict[str, str]:
+    found = probe.settings(address)
+    if found is None:
+        raise CommandError(f"{address} does not answer")
+    return found
+
+
+def _leaders(
+    nameserver: str | None, group: str | None = None, *, changes: bool = False
+) -> list[str]:
+    needs = None if group is None else [group]
+    info = ask(nameserver, lambda admin: admin.cluster(), changes=changes, needs=needs)
+    found = [
+        data.addresses[0]
+        for name, data in sorted(info.brokers.items())
+        if 0 in data.addresses and group in (None, name)
+    ]
+    if not found:
+        raise CommandError(f"no leader {f'of {group} ' if group else ''}is known")
+    return found

@@ -1,0 +1,96 @@
+"""`dledger console`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from cli.errors import CommandError, UsageError
+from cli.options import (
+    DEFAULT_DATA,
+    DataOption,
+    JsonOption,
+    NameserverOption,
+    local_plan,
+    nameserver_list,
+)
+from cli.output import say, say_json
+from dledger.config import expand_path
+from dledger.net.addresses import join_address, numeric_address, split_address
+
+DEFAULT_LISTEN: Final = "127.0.0.1:9870"
+MISSING: Final = (
+    "the console needs some packages more: pip install 'dledger-mq[console]', "
+    "or pip install '.[console]' in a clone"
+)
+
+
+def console(
+    listen: Annotated[
+        str, typer.Option("--listen", metavar="HOST:PORT", help="Where browsers reach it.")
+    ] = DEFAULT_LISTEN,
+    tls: Annotated[
+        Path | None,
+        typer.Option(
+            "--tls",
+            metavar="FILE",
+            parser=expand_path,
+            help="Certificate and key (PEM); needed for any address but loopback.",
+        ),
+    ] = None,
+    names: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--name", metavar="HOST", help="Another name under which browsers know it; repeatable."
+        ),
+    ] = None,
+    data: DataOption = DEFAULT_DATA,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Serve a web page that says what is wrong, and why a message is not consumed.
+
+    People log in as users of the cluster, and may do what these may. Where a cluster requires no
+    users, everybody on this machine may use it.
+    """
+    place = split_address(listen)
+    if place is None:
+        raise UsageError(f"--listen must be HOST:PORT, not {listen}")
+    if not _is_loopback(place[0]) and tls is None:
+        raise UsageError(f"{place[0]} can be reached from elsewhere: give a certificate with --tls")
+    addresses = nameserver_list(nameserver, data)
+    layout = local_plan(nameserver, data)
+    planned = {} if layout is None else {r.address: group.name for group, r in layout.replicas()}
+    hosts = {"localhost", "127.0.0.1", "::1", place[0], *(names or ()), *_certified(tls)}
+    scheme = "http" if tls is None else "https"
+    try:
+        from cli.web.cluster_poller import Cluster
+        from cli.web.server import ConsoleServer
+    except ModuleNotFoundError as error:
+        raise CommandError(MISSING) from error
+    server = ConsoleServer(
+        Cluster(nameservers=addresses, planned=planned),
+        place=place,
+        hosts=hosts,
+        certificate=tls,
+        needs_users=not _is_loopback(place[0]),
+    )
+    address = f"{scheme}://{join_address(place[0], server.port)}/"
+    shown = {"address": address}
+    server.run(lambda: say_json(shown) if json_output else say(f"console     {address}"))
+
+
+def _is_loopback(host: str) -> bool:
+    address = numeric_address(host)
+    return host == "localhost" if address is None else address.is_loopback
+
+
+def _certified(path: Path | None) -> tuple[str, ...]:
+    """Returns the hosts that a certificate is for."""
+    if path is None:
+        return ()
+    from dledger.tls.pem import read_certificates
+
+    return read_certificates(path)[0].hosts

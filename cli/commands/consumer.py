@@ -1,0 +1,260 @@
+"""`dledger consumer list|progress|reset|clone|delete`."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+import typer
+
+from cli.errors import CommandError
+from cli.options import JsonOption, NameserverOption
+from cli.output import confirm, duration, note, say, say_json, say_table
+from cli.runner import ask, require_group
+
+if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
+    from dledger.client.results import QueueProgress
+    from dledger.model import ConsumeFrom, MessageQueue
+
+app = typer.Typer(help="Show and move consumer groups.", no_args_is_help=True)
+
+
+@app.command("list")
+def list_(nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
+    """List consumer groups and how many members are online."""
+
+    async def question(admin: AsyncAdmin) -> list[tuple[str, int]]:
+        found: list[tuple[str, int]] = []
+        for group in await admin.groups():
+            online = await admin.consumer_connections(group.name)
+            found.append((group.name, len(online.connections) if online else 0))
+        return found
+
+    groups = ask(nameserver, question)
+    if json_output:
+        say_json([{"group": name, "members": members} for name, members in groups])
+    else:
+        say_table(["group", "members online"], groups)
+
+
+@app.command("progress")
+def progress(
+    group: Annotated[str, typer.Option("--group", help="Consumer group.")],
+    topic: Annotated[str, typer.Option("--topic", help="Only this topic.")] = "",
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Show a group's committed offset, newest offset and lag for each queue.
+
+    The lag counts what can still arrive, not what retention has deleted.
+    """
+
+    async def question(admin: AsyncAdmin) -> list[QueueProgress]:
+        found = await admin.consumer_progress(group, topic)
+        if not found:
+            await require_group(admin, group)
+        return found
+
+    entries = ask(nameserver, question)
+    lag = sum(entry.lag for entry in entries)
+    now_ms = time.time() * 1000
+    ages_s = [
+        max(0.0, now_ms - entry.waiting_since_ms) / 1000 if entry.waiting_since_ms else None
+        for entry in entries
+    ]
+    oldest_s = max((age_s for age_s in ages_s if age_s is not None), default=None)
+    if json_output:
+        say_json(
+            {
+                "group": group,
+                "lag": lag,
+                "oldest_unconsumed_s": oldest_s,
+                "queues": [
+                    {
+                        "topic": entry.queue.topic,
+                        "broker_name": entry.queue.broker_name,
+                        "queue_id": entry.queue.queue_id,
+                        "consumer_offset": entry.consumer_offset,
+                        "broker_offset": entry.broker_offset,
+                        "lag": entry.lag,
+                        "oldest_unconsumed_s": age_s,
+                    }
+                    for entry, age_s in zip(entries, ages_s, strict=True)
+                ],
+            }
+        )
+        return
+    say_table(
+        ["topic", "broker group", "queue", "consumed", "newest", "lag", "oldest waits"],
+        [
+            [
+                entry.queue.topic,
+                entry.queue.broker_name,
+                entry.queue.queue_id,
+                entry.consumer_offset,
+                entry.broker_offset,
+                entry.lag,
+                duration(age_s),
+            ]
+            for entry, age_s in zip(entries, ages_s, strict=True)
+        ],
+    )
+    since = "" if oldest_s is None else f"; the oldest has waited for {duration(oldest_s)}"
+    say(f"lag of {group}: {lag:,}{since}")
+
+
+To = Annotated[
+    str,
+    typer.Option(
+        "--to",
+        metavar="earliest|latest|TIME|OFFSET",
+        help="Where to: TIME as 2026-01-31T12:00 (local unless it names a zone) or in ms since "
+        "the epoch with the suffix 'ms'; OFFSET a plain number, with --queue.",
+    ),
+]
+BrokerGroup = Annotated[
+    str | None,
+    typer.Option("--broker-group", help="Broker group of the queue, if there are several."),
+]
+
+
+@app.command("reset")
+def reset(
+    group: Annotated[str, typer.Option("--group", help="Consumer group.")],
+    topic: Annotated[str, typer.Option("--topic", help="Topic.")],
+    to: To,
+    queue: Annotated[int | None, typer.Option("--queue", help="Only this queue id.")] = None,
+    broker_group: BrokerGroup = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Move a consumer group to another offset or time, even while members run."""
+    target = parse_target(to, has_queue=queue is not None)
+
+    async def question(admin: AsyncAdmin) -> dict[MessageQueue, int]:
+        from dledger.errors import InvalidParameterError
+
+        chosen = None
+        if queue is not None:
+            found = [
+                each
+                for each in await admin.queues(topic)
+                if each.queue_id == queue and broker_group in (None, each.broker_name)
+            ]
+            if len(found) != 1:
+                text = f"{len(found)} queues of {topic} have id {queue}; see --broker-group"
+                raise InvalidParameterError(text)
+            chosen = found[0]
+        if isinstance(target, Offset) and chosen is not None:
+            await admin.move_offset(group, chosen, target.value)
+            return {chosen: target.value}
+        where: ConsumeFrom | int = 0 if isinstance(target, Offset) else target
+        return await admin.reset_offsets(group, topic, where, queue=chosen)
+
+    needs = None if broker_group is None else [broker_group]
+    moved = ask(nameserver, question, changes=True, needs=needs)
+    if json_output:
+        say_json(
+            {
+                "group": group,
+                "queues": [
+                    {
+                        "topic": each.topic,
+                        "broker_name": each.broker_name,
+                        "queue_id": each.queue_id,
+                        "consumer_offset": offset,
+                    }
+                    for each, offset in moved.items()
+                ],
+            }
+        )
+    else:
+        rows = [[each.topic, each.broker_name, each.queue_id, at] for each, at in moved.items()]
+        say_table(["topic", "broker group", "queue", "goes on at"], rows)
+
+
+@app.command("clone")
+def clone(
+    source: Annotated[str, typer.Option("--from-group", help="Group whose offsets are copied.")],
+    target: Annotated[str, typer.Option("--to-group", help="Group to move.")],
+    topic: Annotated[str, typer.Option("--topic", help="Only this topic.")] = "",
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Move a consumer group to the offsets of another one."""
+
+    async def question(admin: AsyncAdmin) -> None:
+        if not await admin.consumer_progress(source, topic):
+            await require_group(admin, source)
+            raise CommandError(
+                f"{source} has no offsets {f'of {topic} ' if topic else ''}to follow"
+            )
+        await admin.clone_offsets(source, target, topic)
+
+    ask(nameserver, question, changes=True)
+    if json_output:
+        say_json({"group": target, "from_group": source, "topic": topic or None})
+    else:
+        say(f"{target} continues where {source} is")
+
+
+@app.command("delete")
+def delete(
+    group: Annotated[str, typer.Option("--group", help="Consumer group.")],
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Delete a consumer group and its offsets. Its dead letters stay."""
+    if not yes and not confirm(f"Delete {group} with all its offsets?"):
+        note(f"{group} was not deleted")
+        raise typer.Abort
+
+    async def question(admin: AsyncAdmin) -> int:
+        await require_group(admin, group)
+        online = await admin.consumer_connections(group)
+        await admin.delete_group(group)
+        return len(online.connections) if online else 0
+
+    members = ask(nameserver, question, changes=True)
+    if json_output:
+        say_json({"group": group, "deleted": True, "members_online": members})
+        return
+    say(f"{group} deleted")
+    if members:
+        note(f"its members are online ({members}): they make it anew; stop them, then delete again")
+
+
+class Offset(NamedTuple):
+    """A plain offset of one queue."""
+
+    value: int
+
+
+def parse_target(text: str, *, has_queue: bool) -> ConsumeFrom | int | Offset:
+    """Returns what `--to` means: a place, a time in ms since the epoch, or an offset.
+
+    Raises:
+        typer.BadParameter: None of these, or an offset without a queue.
+    """
+    from dledger.model import ConsumeFrom
+
+    places = {"earliest": ConsumeFrom.EARLIEST, "latest": ConsumeFrom.LATEST}
+    if text in places:
+        return places[text]
+    number = text.removesuffix("ms")
+    if number.isascii() and number.isdigit() and len(number) < 19:
+        if number != text:
+            return int(number)
+        if not has_queue:
+            raise typer.BadParameter("an offset needs --queue", param_hint="--to")
+        return Offset(int(number))
+    try:
+        moment = datetime.fromisoformat(text)
+        return max(0, int(moment.timestamp() * 1000))
+    except (ValueError, OverflowError, OSError):
+        raise typer.BadParameter(
+            "must be earliest, latest, a time or an offset", param_hint="--to"
+        ) from None

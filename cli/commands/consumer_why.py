@@ -1,0 +1,140 @@
+"""`dledger consumer why` finds what is stuck; `dledger message retry|skip|give-up` helps."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from cli.diagnosis.reasons import Reasons, moment
+from cli.options import JsonOption, NameserverOption
+from cli.output import duration, say, say_json, say_table
+from cli.runner import ask, require_group
+from dledger.escaping import escape_line
+
+if TYPE_CHECKING:
+    from dledger.client.admin.backlogs import GroupStanding
+    from dledger.client.admin.client import AsyncAdmin
+    from dledger.client.admin.message_actions import Interventions
+    from dledger.message import ReceivedMessage
+
+Group = Annotated[str, typer.Option("--group", help="Consumer group.")]
+Id = Annotated[str, typer.Argument(metavar="ID", help="Offset id or unique key.")]
+Topic = Annotated[str | None, typer.Option("--topic", help="Its topic; a unique key needs it.")]
+
+
+def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
+    """Say why a consumer group does not get further, for each queue with a backlog."""
+
+    async def question(admin: AsyncAdmin) -> GroupStanding:
+        found = await admin.waiting().standing(group)
+        if found.config is None:
+            await require_group(admin, group)
+        return found
+
+    standing = ask(nameserver, question)
+    reasons = Reasons(standing)
+    rows: list[dict[str, Any]] = []
+    for broker_name, backlog in standing.backlogs.found.items():
+        for queue in backlog.queues:
+            at = max(queue.offset, queue.offset_min)
+            if at >= queue.offset_max:
+                continue
+            cause = reasons.of_queue(broker_name, queue)
+            age_ms = backlog.now_ms - queue.next_ms if queue.next_ms else 0
+            rows.append(
+                {
+                    "topic": queue.topic,
+                    "broker_name": broker_name,
+                    "queue_id": queue.queue_id,
+                    "offset": at,
+                    "behind": queue.offset_max - at,
+                    "oldest_unconsumed_s": age_ms / 1000,
+                    "state": cause.state.value,
+                    "cause": cause.say(moment),
+                }
+            )
+    timers = [timer for each in standing.retries.found.values() for timer in each.timers]
+    if json_output:
+        waiting = [
+            {"unique_key": t.unique_key, "failures": t.reconsume_times, "due_ms": t.deliver_ms}
+            for t in timers
+        ]
+        say_json({"group": group, "queues": rows, "retries": waiting})
+        return
+    for timer in timers:
+        when = reasons.of_retry(timer).say(moment)
+        say(escape_line(f"{timer.keys or timer.unique_key} {when}"))
+    if not rows:
+        say(f"nothing waits for {group}")
+        return
+    say_table(
+        ["topic", "queue", "waits for", "behind", "state", "cause"],
+        [
+            [
+                row["topic"],
+                f"{row['broker_name']} {row['queue_id']}",
+                duration(row["oldest_unconsumed_s"]),
+                row["behind"],
+                row["state"],
+                row["cause"],
+            ]
+            for row in rows
+        ],
+    )
+
+
+def retry(
+    message_id: Id,
+    group: Group,
+    topic: Topic = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Have a consumer group get a message again now."""
+    _do(nameserver, message_id, topic, lambda i, message: i.retry(group, message))
+    _done(f"{group} gets it again", group, message_id, json_output)
+
+
+def skip(
+    message_id: Id,
+    group: Group,
+    topic: Topic = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Have a consumer group go on behind the next message of a queue."""
+    _do(nameserver, message_id, topic, lambda i, message: i.skip(group, message))
+    _done(f"{group} goes on behind it", group, message_id, json_output)
+
+
+def give_up(
+    message_id: Id,
+    group: Group,
+    topic: Topic = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Put the next message of a queue among a consumer group's dead letters."""
+    _do(nameserver, message_id, topic, lambda i, message: i.give_up(group, message))
+    _done(f"it is among the dead letters of {group}", group, message_id, json_output)
+
+
+def _do(
+    nameserver: str | None,
+    message_id: str,
+    topic: str | None,
+    deed: Callable[[Interventions, ReceivedMessage], Awaitable[None]],
+) -> None:
+    async def question(admin: AsyncAdmin) -> None:
+        await deed(admin.interventions(), await admin.message(message_id, topic))
+
+    ask(nameserver, question, changes=True, needs=())
+
+
+def _done(text: str, group: str, message_id: str, json_output: bool) -> None:
+    if json_output:
+        say_json({"group": group, "message_id": message_id, "done": True})
+    else:
+        say(text)

@@ -1,0 +1,87 @@
+"""`dledger doctor`: looks at everything and says what is wrong."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import typer
+
+from cli.diagnosis.checks import Finding, Level, worst
+from cli.errors import CommandError, ExitCode
+from cli.options import (
+    DEFAULT_DATA,
+    DataOption,
+    JsonOption,
+    NameserverOption,
+    local_plan,
+    nameserver_list,
+)
+from cli.output import say, say_json, say_table
+
+if TYPE_CHECKING:
+    from cli.diagnosis.collection import Examination
+
+_SHOWN = {Level.GOOD: "ok", Level.WARNING: "look", Level.PROBLEM: "BAD"}
+
+
+def doctor(
+    data: DataOption = DEFAULT_DATA,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Check nameservers, leaders, replicas, disks, clocks, versions, settings and subscriptions.
+
+    Exit code 0: healthy; 4: something is wrong; 1: no nameserver answers, or your user may not look
+    at any replica.
+    """
+    addresses = nameserver_list(nameserver, data)
+    layout = local_plan(nameserver, data)
+    planned = {} if layout is None else {r.address: group.name for group, r in layout.replicas()}
+    found = asyncio.run(_look(addresses, planned))
+    if not found.is_answered:
+        raise CommandError(found.refusal or f"no nameserver answers at {';'.join(addresses)}")
+    if found.refusal:
+        raise CommandError(found.refusal)
+    findings = found.findings()
+    if json_output:
+        say_json(
+            {
+                "healthy": worst(findings) < Level.PROBLEM,
+                "findings": [
+                    {"check": f.check, "level": f.level.name.lower(), "text": f.text}
+                    for f in findings
+                ],
+            }
+        )
+    else:
+        rows = [[_SHOWN[f.level], f.check, f.text] for f in findings]
+        say_table(["", "check", "finding"], rows)
+        say(_verdict(findings))
+    if worst(findings) is Level.PROBLEM:
+        raise typer.Exit(ExitCode.VIOLATION)
+
+
+# --- private ------------------------------------------------------------------------------------
+
+
+def _verdict(findings: Sequence[Finding]) -> str:
+    if worst(findings) is Level.PROBLEM:
+        return "not healthy"
+    if any(finding.check == "rights" for finding in findings):
+        return "unknown: no problem was found, but your user may not check every server"
+    return "healthy"
+
+
+async def _look(nameservers: Sequence[str], planned: Mapping[str, str]) -> Examination:
+    from cli.diagnosis.collection import examine
+    from dledger.client.credentials import client_credentials
+    from dledger.remoting.client import RemotingClient
+    from dledger.tls.config import client_tls
+
+    remoting = RemotingClient(tls=client_tls(), credentials=client_credentials())
+    try:
+        return await examine(remoting, nameservers, planned)
+    finally:
+        await remoting.close()

@@ -1,0 +1,374 @@
+"""`dledger message get|query`.
+
+`dledger message explain`: where a message is and what became of it.
+
+`dledger message trace`: who sent a message, who consumed it, and how long that took.
+
+`dledger message waiting`: what nobody can consume yet.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import typer
+
+from cli.diagnosis.reasons import Reasons, moment
+from cli.options import JsonOption, NameserverOption
+from cli.output import say, say_body, say_json, say_table
+from cli.runner import ask
+from cli.streams.json_output import message_to_json
+from dledger.errors import NotFoundError, RouteNotFoundError
+from dledger.escaping import escape_line
+
+if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
+    from dledger.remoting.bodies.backlogs import HalfInfo, TimerInfo
+
+if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
+    from dledger.message.trace import Delivered, Delivering, Published, Record
+
+if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
+    from dledger.client.admin.inspector import Explanation, GroupView, ReplicaCopy
+
+if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
+    from dledger.message import ReceivedMessage
+
+app = typer.Typer(help="Find messages and explain what became of them.", no_args_is_help=True)
+
+
+@app.command("get")
+def get(
+    message_id: Annotated[str, typer.Argument(metavar="ID", help="Offset id or unique key.")],
+    topic: Annotated[
+        str | None, typer.Option("--topic", help="Its topic; a unique key needs it.")
+    ] = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Show a message."""
+
+    async def question(admin: AsyncAdmin) -> ReceivedMessage:
+        return await admin.message(message_id, topic)
+
+    message = ask(nameserver, question, needs=())  # either it is found or not
+    if json_output:
+        say_json(message_to_json(message))
+        return
+    for name, value in _facts(message).items():
+        say(f"{escape_line(name):<18} {escape_line(str(value))}")
+    say("")
+    say_body(message.body)
+
+
+@app.command("query")
+def query(
+    topic: Annotated[str, typer.Argument(metavar="TOPIC")],
+    key: Annotated[
+        str, typer.Option("--key", help="One of the keys that the message was sent with.")
+    ],
+    unique: Annotated[
+        bool, typer.Option("--unique", help="The key is a unique key: find all copies of one send.")
+    ] = False,
+    count: Annotated[int, typer.Option("--count", min=1, max=1000, help="At most this many.")] = 64,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Find messages by key, oldest first."""
+
+    async def question(admin: AsyncAdmin) -> list[ReceivedMessage]:
+        return await admin.messages_by_key(topic, key, unique=unique, count_max=count)
+
+    messages = ask(nameserver, question)
+    if json_output:
+        say_json([message_to_json(message) for message in messages])
+        return
+    if not messages:
+        raise NotFoundError(f"no message of {topic} has the key {key}")
+    say_table(
+        ["id", "broker group", "queue", "offset", "stored", "tags", "bytes"],
+        [
+            [
+                message.message_id,
+                message.broker_name,
+                message.queue_id,
+                message.queue_offset,
+                _time(message.store_timestamp_ms),
+                message.tags,
+                len(message.body),
+            ]
+            for message in messages
+        ],
+    )
+
+
+def _facts(message: ReceivedMessage) -> dict[str, Any]:
+    return {
+        "id": message.message_id,
+        "offset id": message.offset_message_id,
+        "topic": message.topic,
+        "queue": f"{message.broker_name} {message.queue_id} at {message.queue_offset}",
+        "tags": message.tags or "-",
+        "keys": " ".join(message.keys) or "-",
+        "born": f"{_time(message.born_timestamp_ms)} at {message.born_host}",
+        "stored": f"{_time(message.store_timestamp_ms)} at {message.store_host}",
+        "properties": " ".join(f"{k}={v}" for k, v in message.properties.items()) or "-",
+    }
+
+
+def _time(timestamp_ms: int) -> str:
+    moment = datetime.datetime.fromtimestamp(timestamp_ms / 1000, datetime.UTC).astimezone()
+    return moment.isoformat(sep=" ", timespec="milliseconds")
+
+
+Topic = Annotated[str | None, typer.Option("--topic", help="Its topic; a unique key needs it.")]
+
+
+def explain(
+    message_id: Annotated[str, typer.Argument(metavar="ID", help="Offset id or unique key.")],
+    topic: Topic = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Show which replicas hold a message and what each consumer group did with it."""
+
+    async def question(admin: AsyncAdmin) -> tuple[Explanation, dict[str, str]]:
+        explained = await admin.inspector().explain(message_id, topic)
+        became: dict[str, str] = {}
+        for view in explained.groups:
+            standing = await admin.waiting().standing(view.group)
+            reason = Reasons(standing).of_message(explained.message, view)
+            became[view.group] = reason.say(moment)
+        return explained, became
+
+    found, became = ask(nameserver, question)
+    if json_output:
+        say_json(_to_json(found, became))
+        return
+    message = found.message
+    say(f"message      {escape_line(message.message_id)}")
+    say(f"queue        {message.topic} {message.broker_name} {message.queue_id}")
+    say(f"offset       {message.queue_offset}  (physical {message.physical_offset})")
+    entry = "unknown" if found.index is None else f"{found.index} of term {found.term}"
+    say(f"log entry    {entry}")
+    say_table(
+        ["replica", "address", "role", "holds it"],
+        [
+            [
+                copy.replica_id,
+                copy.address,
+                "leader" if copy.is_leader else "",
+                _held(copy),
+            ]
+            for copy in found.replicas
+        ],
+    )
+    if not found.groups:
+        say("no consumer group consumes the topic")
+        return
+    say_table(
+        ["group", "is at", "passed it", "retries", "dead letters", "what became of it"],
+        [
+            [
+                view.group,
+                view.consumer_offset,
+                view.is_passed,
+                _attempts(view),
+                len(view.dead_letters),
+                became[view.group],
+            ]
+            for view in found.groups
+        ],
+    )
+
+
+# --- private ------------------------------------------------------------------------------------
+
+
+def _held(copy: ReplicaCopy) -> str:
+    if copy.holds is None:
+        return "no answer"
+    if not copy.holds:
+        return "no"
+    return "on disk" if copy.is_durable else "in memory"
+
+
+def _attempts(view: GroupView) -> str:
+    times = [str(copy.reconsume_times) for copy in view.retries]
+    return f"{len(times)} (attempts {', '.join(times)})" if times else "0"
+
+
+def _to_json(found: Explanation, became: dict[str, str]) -> dict[str, Any]:
+    return {
+        "message": message_to_json(found.message),
+        "log_index": found.index,
+        "log_term": found.term,
+        "replicas": [
+            {
+                "replica": copy.replica_id,
+                "address": copy.address,
+                "leader": copy.is_leader,
+                "holds": copy.holds,
+                "durable": copy.is_durable,
+            }
+            for copy in found.replicas
+        ],
+        "groups": [
+            {
+                "group": view.group,
+                "consumer_offset": view.consumer_offset,
+                "passed": view.is_passed,
+                "became": became[view.group],
+                "retries": [message_to_json(copy) for copy in view.retries],
+                "dead_letters": [message_to_json(copy) for copy in view.dead_letters],
+            }
+            for view in found.groups
+        ],
+    }
+
+
+_TRACES_MAX = 256
+
+
+def trace(
+    message_id: Annotated[
+        str,
+        typer.Argument(metavar="ID", help="Unique key, or a key that the message was sent with."),
+    ],
+    topic: Annotated[
+        str | None, typer.Option("--trace-topic", help="Topic that the clients write traces to.")
+    ] = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Show what clients recorded about a message, if they trace."""
+    from dledger.message.trace import TRACE_TOPIC, decode_trace
+
+    where = topic or TRACE_TOPIC
+
+    async def question(admin: AsyncAdmin) -> list[Record]:
+        try:
+            found = await admin.messages_by_key(where, message_id, count_max=_TRACES_MAX)
+        except RouteNotFoundError:
+            return []
+        return [record for message in found for record in decode_trace(message.body)]
+
+    rows = story(message_id, ask(nameserver, question))
+    if not rows:
+        raise NotFoundError(f"no trace of {message_id} in {where}; do its clients write traces?")
+    if json_output:
+        say_json(rows)
+        return
+    say_table(
+        ["what", "group", "when", "took ms", "success", "attempt", "where"],
+        [
+            [
+                row["what"],
+                row["group"],
+                _trace_time(row["time_ms"]),
+                row["took_ms"],
+                row["success"],
+                row["attempt"],
+                row["where"],
+            ]
+            for row in rows
+        ],
+    )
+
+
+def story(message_id: str, records: Iterable[Record]) -> list[dict[str, Any]]:
+    """Returns what happened to a message in order of time; pairs begin and end of a delivery.
+
+    Args:
+        message_id: Its id, or one of its keys.
+        records: Traces, in any order, of other messages too; a record that came twice counts once.
+    """
+    from dledger.message.trace import Delivered, Delivering, Published
+
+    wanted = [r for r in records if message_id == r.message_id or message_id in r.keys.split(" ")]
+    begins = {r.request_id: r for r in wanted if isinstance(r, Delivering)}
+    ends = {r.request_id: r for r in wanted if isinstance(r, Delivered)}
+    rows = [_sent(r) for r in dict.fromkeys(r for r in wanted if isinstance(r, Published))]
+    rows += [_consumed(begins.get(id_), ends.get(id_)) for id_ in dict.fromkeys([*begins, *ends])]
+    return sorted(rows, key=lambda row: int(row["time_ms"]))
+
+
+# --- private ------------------------------------------------------------------------------------
+
+
+def _sent(record: Published) -> dict[str, Any]:
+    return {
+        "what": "sent",
+        "message_id": record.message_id,
+        "group": record.group,
+        "time_ms": record.time_ms,
+        "took_ms": record.took_ms,
+        "success": record.success,
+        "attempt": None,
+        "where": f"{record.topic} at {record.store_host}",
+    }
+
+
+def _consumed(begin: Delivering | None, end: Delivered | None) -> dict[str, Any]:
+    """Returns one delivery; without an end it is still under way, or its client has gone."""
+    either = begin or end
+    return {
+        "what": "consumed" if end is not None else "handed out",
+        "message_id": either.message_id if either is not None else "",
+        "group": begin.group if begin is not None else end.group if end is not None else "",
+        "time_ms": begin.time_ms if begin is not None else end.time_ms if end is not None else 0,
+        "took_ms": None if end is None else end.took_ms,
+        "success": None if end is None else end.success,
+        "attempt": None if begin is None else begin.retries,
+        "where": "",
+    }
+
+
+def _trace_time(timestamp_ms: int) -> str:
+    moment = datetime.datetime.fromtimestamp(timestamp_ms / 1000, datetime.UTC).astimezone()
+    return moment.isoformat(sep=" ", timespec="milliseconds")
+
+
+def waiting(
+    topic: Annotated[str, typer.Option("--topic", help="Only those that go to this topic.")] = "",
+    count: Annotated[int, typer.Option("--count", min=1, max=1000, help="At most so many.")] = 100,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """List delayed messages and open transactions."""
+
+    async def question(admin: AsyncAdmin) -> tuple[list[TimerInfo], list[HalfInfo]]:
+        inquiry = admin.waiting()
+        timers = (await inquiry.timers(topic, count_max=count)).found.values()
+        halves = (await inquiry.halves()).found.values()
+        return (
+            sorted((t for each in timers for t in each.timers), key=lambda t: t.deliver_ms),
+            [half for each in halves for half in each.halves if topic in ("", half.topic)],
+        )
+
+    timers, halves = ask(nameserver, question)
+    if json_output:
+        say_json(msgspec.to_builtins({"timers": timers, "transactions": halves}))
+        return
+    say_table(
+        ["message", "goes to", "at", "failures"],
+        [
+            [t.keys or t.unique_key, t.topic, moment(t.deliver_ms), t.reconsume_times]
+            for t in timers[:count]
+        ],
+        title="waiting for their time",
+    )
+    say_table(
+        ["message", "goes to", "opened", "producer group", "asked about"],
+        [
+            [h.keys or h.unique_key, h.topic, moment(h.stored_ms), h.producer_group, h.checks]
+            for h in halves[:count]
+        ],
+        title="open transactions",
+    )

@@ -1,0 +1,304 @@
+"""`dledger produce`: one message a line, in order per queue, through fail-overs."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, BinaryIO
+
+import typer
+
+from cli.errors import CommandError, UsageError
+from cli.options import JsonOption, NameserverOption, nameservers
+from cli.output import is_interactive, note, say, say_json
+from cli.streams.input import Input, LineSplitter, open_input
+from cli.streams.message_parser import Form
+from cli.streams.send_report import INTERRUPTED, ProduceCounts
+from cli.streams.shutdown import Ending
+from cli.streams.wait_notices import explain_pauses
+from dledger.codes import MESSAGE_BODY_BYTES_MAX
+from dledger.errors import InvalidParameterError, MessageRejectedError
+
+if TYPE_CHECKING:
+    from dledger.client.producer.producer import AsyncProducer
+
+PRODUCER_GROUP = "dledger-cli"
+_JSON_GROWTH = 7  # bytes in an object for one of a body, at most
+_PROGRESS_S = 0.2
+
+
+@dataclass(kw_only=True)
+class ProduceJob:
+    """What to send, and how.
+
+    Attributes:
+        form: What a line stands for.
+        queue: Send everything to the queue of this id.
+        priority: Of every message, in a topic with priorities.
+        is_whole: All of the input is one message.
+        batch: Most messages in one request.
+        timeout_s: How long a message is tried, all retries included.
+        keep_going: Read on after a message was given up.
+    """
+
+    form: Form
+    nameserver: str
+    queue: int | None = None
+    priority: int | None = None
+    is_whole: bool = False
+    batch: int = 2000
+    timeout_s: float = 60.0
+    keep_going: bool = False
+
+
+Queue = Annotated[
+    int | None, typer.Option("--queue", min=0, help="Send all messages to this queue.")
+]
+ShardKey = Annotated[
+    str | None, typer.Option("--shard-key", help="Send all messages to the queue of this key.")
+]
+ProduceKey = Annotated[
+    list[str] | None, typer.Option("--key", help="Key of every message; may be repeated.")
+]
+ProduceProperty = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--property", metavar="NAME=VALUE", help="Property of every message; may be repeated."
+    ),
+]
+Delay = Annotated[
+    float | None,
+    typer.Option("--delay", min=0.0, help="Deliver the messages this many seconds later."),
+]
+ProducePriority = Annotated[
+    int | None,
+    typer.Option(
+        "--priority", min=0, help="Priority of every message, in a topic with priorities."
+    ),
+]
+Format = Annotated[
+    str,
+    typer.Option(
+        "--format",
+        help="raw: each line is a body; json: as `consume --format json` prints them.",
+    ),
+]
+Whole = Annotated[bool, typer.Option("--whole", help="Send the whole input as one message.")]
+Batch = Annotated[
+    int, typer.Option("--batch", min=1, max=10_000, help="Most messages in one request.")
+]
+Timeout = Annotated[
+    float, typer.Option("--timeout", min=0.1, help="How many seconds to try to send a message.")
+]
+KeepGoing = Annotated[
+    bool, typer.Option("--keep-going", help="Continue after a message could not be sent.")
+]
+
+
+def produce(
+    topic: Annotated[str, typer.Argument(metavar="TOPIC")],
+    file: Annotated[str, typer.Argument(metavar="[FILE|-]", help="- reads standard input.")] = "-",
+    queue: Queue = None,
+    shard_key: ShardKey = None,
+    tag: Annotated[str, typer.Option("--tag", help="Tag of every message.")] = "",
+    key: ProduceKey = None,
+    property_: ProduceProperty = None,
+    delay: Delay = None,
+    priority: ProducePriority = None,
+    format_: Format = "raw",
+    whole: Whole = False,
+    batch: Batch = 2000,
+    timeout: Timeout = 60.0,
+    keep_going: KeepGoing = False,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Send each line of a file or of standard input as a message.
+
+    At the end it prints how many messages were acknowledged (on the disks of a majority), failed
+    (certainly not stored) and unknown. Exit code 0: all acknowledged; 1: some failed; 3: some
+    unknown. After Ctrl-C or SIGTERM it still sends what it has read; a second one ends it at once.
+    """
+    if sum(place is not None for place in (queue, shard_key, priority)) > 1:
+        raise UsageError("give one of --queue, --shard-key and --priority")
+    if format_ not in ("raw", "json"):
+        raise UsageError(f"--format must be raw or json, not {format_}")
+    _check_topic(topic)
+    form = Form(
+        topic=topic,
+        is_json=format_ == "json",
+        tag=tag,
+        keys=key or (),
+        properties=dict(map(_property, property_ or ())),
+        shard_key=shard_key,
+        delay=delay,
+    )
+    job = ProduceJob(
+        form=form,
+        nameserver=nameservers(nameserver),
+        queue=queue,
+        priority=priority,
+        is_whole=whole,
+        batch=batch,
+        timeout_s=timeout,
+        keep_going=keep_going,
+    )
+    counts = ProduceCounts()
+    with open_input(file) as source, Ending(counts.say_at_once) as ending:
+        asyncio.run(run_produce(job, source, counts, ending))
+        if json_output:
+            say_json({"topic": topic, **counts.to_json()})
+        else:
+            say(counts.to_text())
+        if counts.first_error:
+            note(f"error: {counts.first_error}")
+        if counts.exit_code == INTERRUPTED:
+            ending.leave()
+    if counts.exit_code:
+        raise typer.Exit(counts.exit_code)
+
+
+def _check_topic(name: str) -> None:
+    """Refuses a topic name that no message can have, before any input is read."""
+    from dledger.message import validate_topic
+
+    try:
+        validate_topic(name)
+    except InvalidParameterError as error:
+        raise UsageError(str(error)) from error
+
+
+def _property(text: str) -> tuple[str, str]:
+    name, is_there, value = text.partition("=")
+    if not is_there or not name:
+        raise UsageError(f"--property must be NAME=VALUE, not {text!r}")
+    return name, value
+
+
+async def run_produce(
+    job: ProduceJob, source: BinaryIO, counts: ProduceCounts, ending: Ending
+) -> None:
+    """Sends every line of a stream and waits for the outcome of each.
+
+    Raises:
+        DLedgerError: The producer could not be set up. Nothing was sent.
+    """
+    from dledger.client.config import ProducerConfig
+    from dledger.client.producer.producer import AsyncProducer
+
+    config = ProducerConfig(send_timeout_s=job.timeout_s, batch_messages_max=job.batch)
+    async with AsyncProducer(PRODUCER_GROUP, nameserver=job.nameserver, config=config) as producer:
+        progress = asyncio.create_task(_show_progress(counts), name="progress")
+        explaining = asyncio.create_task(
+            explain_pauses(lambda: producer.statistics().hindrance), name="explaining"
+        )
+        try:
+            await send_lines(job, producer, source, counts, ending.event())
+            await producer.wait_idle()
+        finally:
+            progress.cancel()
+            explaining.cancel()
+    counts.interrupted = ending.number is not None
+    counts.ended = time.monotonic()
+
+
+async def send_lines(
+    job: ProduceJob,
+    producer: AsyncProducer,
+    source: BinaryIO,
+    counts: ProduceCounts,
+    stopping: asyncio.Event,
+) -> None:
+    """Sends lines until the input ends, a message is given up, or it is to stop.
+
+    In the last case what has been taken from the input is sent, with the rest of a line that was
+    begun: if the input is a pipe, it is nowhere else.
+    """
+    limit = MESSAGE_BODY_BYTES_MAX
+    splitter = LineSplitter(limit * _JSON_GROWTH if job.form.is_json else limit, job.is_whole)
+    reader = Input(source)
+    stopped = asyncio.create_task(_stop(reader, stopping), name="stop")
+    try:
+        data: bytes | None = b" "
+        while data:
+            data = await reader.read()
+            if data is None and splitter.is_within_line:
+                data = await reader.rest_of_line() if not job.is_whole else None
+                if data is None:
+                    counts.lines += 1
+                    counts.refuse(
+                        counts.lines, CommandError("the input ended in the middle of a line")
+                    )
+                    return
+            if data is None:
+                return
+            lines = splitter.feed(data) if data else splitter.finish()
+            if not await _send_all(job, producer, counts, lines):
+                return
+    except CommandError as error:  # what has been read is still sent
+        counts.first_error = counts.first_error or str(error)
+        counts.input_left = True
+    finally:
+        stopped.cancel()
+        reader.close()
+
+
+async def _stop(reader: Input, stopping: asyncio.Event) -> None:
+    await stopping.wait()
+    reader.stop()
+
+
+async def _send_all(
+    job: ProduceJob, producer: AsyncProducer, counts: ProduceCounts, lines: list[bytes | None]
+) -> bool:
+    """Sends lines; returns whether to go on after them."""
+    counts.taken = len(lines)
+    for line in lines:
+        await producer.wait_room()
+        if counts.gave_up and not job.keep_going:
+            counts.input_left = True
+            return False
+        counts.lines += 1
+        counts.taken -= 1
+        _send(job, producer, counts, line)
+    return True
+
+
+def _send(
+    job: ProduceJob, producer: AsyncProducer, counts: ProduceCounts, line: bytes | None
+) -> None:
+    number = counts.lines
+    try:
+        if line is None:
+            raise MessageRejectedError(f"longer than {MESSAGE_BODY_BYTES_MAX} bytes; left out")
+        outgoing = job.form.read(line)
+    except MessageRejectedError as error:
+        counts.refuse(number, error)
+        return
+    future = producer.send(
+        outgoing.message,
+        queue=job.queue,
+        shard_key=outgoing.shard_key,
+        delay=outgoing.delay,
+        priority=job.priority,
+    )
+    future.add_done_callback(lambda done: counts.settle(number, done))
+
+
+async def _show_progress(counts: ProduceCounts) -> None:
+    if not is_interactive():
+        return
+    try:
+        while True:
+            await asyncio.sleep(_PROGRESS_S)
+            still = time.monotonic() - (counts.last_acknowledged or counts.began)
+            text = f"read {counts.lines:,}  acknowledged {counts.acknowledged:,}"
+            if still > 1:
+                text += f"  no answer for {still:.0f} s"
+            sys.stderr.write(f"\r\x1b[K{text}")
+            sys.stderr.flush()
+    finally:
+        sys.stderr.write("\r\x1b[K")
+        sys.stderr.flush()

@@ -1,0 +1,121 @@
+"""`dledger topic quota`, `dledger consumer quota` and `dledger consumer guard`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from broker.runtime.client_registry import GUARD, REFUSE, WARN
+from broker.runtime.quotas import BYTES, MESSAGES, parse_quotas
+from cli.errors import UsageError
+from cli.options import JsonOption, NameserverOption
+from cli.output import say, say_json
+from cli.runner import ask, require_group
+from dledger.errors import InvalidParameterError
+
+if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
+
+OFF = "off"
+Messages = Annotated[
+    str | None, typer.Option("--messages", metavar="N|off", help="Messages a second.")
+]
+Bytes = Annotated[str | None, typer.Option("--bytes", metavar="N|off", help="Bytes a second.")]
+Group = Annotated[str, typer.Option("--group", help="Consumer group.")]
+
+
+def topic_quota(
+    topic: Annotated[str, typer.Argument(metavar="TOPIC")],
+    messages: Messages = None,
+    size: Bytes = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Limit or show how much may be sent to a topic per second, in each broker group."""
+    changes = _changes(messages, size)
+
+    async def question(admin: AsyncAdmin) -> dict[str, Mapping[str, str]]:
+        if changes:
+            await admin.inspector().change_topic(topic, changes)
+        found = await admin.topic(topic)
+        return {name: config.attributes for name, config in found.items()}
+
+    _say(ask(nameserver, question, changes=bool(changes)), json_output)
+
+
+def group_quota(
+    group: Group,
+    messages: Messages = None,
+    size: Bytes = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Limit or show how much a consumer group may read per second from each replica."""
+    changes = _changes(messages, size)
+
+    async def question(admin: AsyncAdmin) -> dict[str, Mapping[str, str]]:
+        if changes:
+            await admin.inspector().change_group(group, changes)
+        return {group: await _attributes(admin, group)}
+
+    _say(ask(nameserver, question, changes=bool(changes)), json_output)
+
+
+def group_guard(
+    group: Group,
+    mode: Annotated[
+        str | None,
+        typer.Argument(metavar="[warn|refuse]", help="What to do with members that differ."),
+    ] = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Set or show whether a group refuses members whose subscriptions differ."""
+    if mode not in (None, WARN, REFUSE):
+        raise UsageError(f"must be {WARN} or {REFUSE}, not {mode}")
+
+    async def question(admin: AsyncAdmin) -> str:
+        if mode is not None:
+            await admin.inspector().change_group(group, {GUARD: mode})
+        return (await _attributes(admin, group)).get(GUARD, "default")
+
+    found = ask(nameserver, question, changes=mode is not None)
+    if json_output:
+        say_json({"group": group, "guard": found})
+    else:
+        say(f"{group}: {found}")
+
+
+# --- private ------------------------------------------------------------------------------------
+
+
+async def _attributes(admin: AsyncAdmin, group: str) -> Mapping[str, str]:
+    return (await require_group(admin, group)).attributes
+
+
+def _changes(messages: str | None, size: str | None) -> dict[str, str | None]:
+    given = {name: text for name, text in ((MESSAGES, messages), (BYTES, size)) if text is not None}
+    try:
+        parse_quotas({name: text for name, text in given.items() if text != OFF})
+    except InvalidParameterError as error:
+        raise UsageError(str(error)) from error
+    return {name: None if text == OFF else text for name, text in given.items()}
+
+
+def _say(found: Mapping[str, Mapping[str, str]], json_output: bool) -> None:
+    shown = {
+        place: {
+            "messages_per_second": quotas.get(MESSAGES),
+            "bytes_per_second": quotas.get(BYTES),
+        }
+        for place, attributes in found.items()
+        for quotas in (parse_quotas(attributes),)
+    }
+    if json_output:
+        say_json(shown)
+        return
+    for place, quotas in shown.items():
+        parts = [f"{value:,g} {name.replace('_', ' ')}" for name, value in quotas.items() if value]
+        say(f"{place}: {', '.join(parts) or 'no quota'}")

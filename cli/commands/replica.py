@@ -1,0 +1,210 @@
+"""`dledger replica rebuild|wait`: a replica starts anew; one can be counted on again."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cli.cluster import LocalCluster, probe
+from cli.cluster.local_files import load_layout
+from cli.cluster.status import ReplicaQuestion, questions
+from cli.commands.cluster import PlanOption, load
+from cli.errors import CommandError, UsageError
+from cli.options import (
+    DEFAULT_DATA,
+    DataOption,
+    JsonOption,
+    NameserverOption,
+    check_data,
+    nameservers,
+    trusted_replica,
+)
+from cli.output import note, say, say_json
+from dledger.config import expand_path
+
+if TYPE_CHECKING:
+    from broker.config import BrokerConfig
+
+app = typer.Typer(help="Rebuild a replica, or wait until it is up to date.", no_args_is_help=True)
+
+CatchUp = Annotated[
+    float, typer.Option("--timeout", help="Seconds to wait until it has caught up.")
+]
+
+
+@app.callback()
+def _replica() -> None:
+    """Rebuild a replica, or wait until it is up to date."""
+
+
+@app.command("rebuild")
+def rebuild(
+    replica: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[REPLICA]",
+            help="E.g. broker-a-1; with a plan by default the only one of this host.",
+        ),
+    ] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            parser=expand_path,
+            help="Or another replica's broker.toml.",
+        ),
+    ] = None,
+    cluster: PlanOption = None,
+    data: DataOption = DEFAULT_DATA,
+    prepare: Annotated[
+        bool,
+        typer.Option(
+            "--prepare",
+            help="Only prepare its data directory, in a plan whose processes others start, such as "
+            "Kubernetes.",
+        ),
+    ] = False,
+    nameserver: NameserverOption = None,
+    timeout: CatchUp = 600.0,
+    json_output: JsonOption = False,
+) -> None:
+    """Rebuild a replica whose data is damaged or lost from the others.
+
+    It is removed from its group, its data is moved aside, and it joins as somebody new: it gets
+    everything from the leader and then votes again. The others must have a majority without it. Its
+    process is stopped and started too, whether `dledger up`, systemd or `dledger cluster start`
+    runs it; with --config or --prepare stop it before and start it afterwards.
+    """
+    if prepare:
+        if config is not None:
+            raise UsageError("--prepare is for the replicas of a plan; --config does the same")
+        _prepare(cluster, replica, nameserver, json_output=json_output)
+        return
+    if config is not None and replica is None and cluster is None:
+        rejoin(config, nameserver, json_output=json_output)
+        return
+    if config is not None:
+        raise UsageError("name a replica, or a file with --config")
+    if cluster is not None or load_layout(data) is None:
+        from cli.cluster.plan_host import join_planned
+
+        path, plan = load(cluster)
+        replica = join_planned(path, plan, replica, timeout_s=timeout, say=note)
+    elif replica is None:
+        raise UsageError("name a replica of `dledger up`, or a file with --config")
+    else:
+        from cli.cluster.membership import LocalMembers
+
+        LocalMembers(LocalCluster(check_data(data)), note).rebuild(replica, timeout)
+    if json_output:
+        say_json({"replica": replica, "rebuilt": True})
+    else:
+        say(f"{replica} was rebuilt")
+
+
+@app.command("wait")
+def wait(
+    replica: Annotated[
+        str | None, typer.Argument(metavar="[REPLICA]", help="Default: all of this host.")
+    ] = None,
+    cluster: PlanOption = None,
+    data: DataOption = DEFAULT_DATA,
+    timeout: Annotated[float, typer.Option("--timeout", help="Seconds to wait.")] = 600.0,
+    json_output: JsonOption = False,
+) -> None:
+    """Wait until this host's replicas are up to date, before you restart the next host.
+
+    Then each one votes and has applied everything that was committed when this was called.
+    """
+    from cli.cluster.readiness import wait_ready
+
+    places = [each for each in _places_here(cluster, data) if replica in (None, each.id)]
+    if not places:
+        raise UsageError(f"no replica {replica or ''} lives on this host".replace("  ", " "))
+    wait_ready(places, timeout, note)
+    names = [place.id for place in places]
+    if json_output:
+        say_json({"ready": names})
+    else:
+        say(f"ready: {', '.join(names)}")
+
+
+def _places_here(cluster: Path | None, data: Path) -> list[ReplicaQuestion]:
+    """Returns the replicas of this host, of `dledger up` or of a plan."""
+    layout = None if cluster is not None else load_layout(data)
+    if layout is not None:
+        return questions(layout)
+    from cli.cluster.plan_host import hosts_here, plan_layout
+
+    _, plan = load(cluster)
+    here = hosts_here(plan, None)
+    own = {place.id for place in plan.replicas() if place.host in here}
+    return [question for question in questions(plan_layout(plan)) if question.id in own]
+
+
+def rejoin(
+    config: Path, nameserver: str | None, *, json_output: bool, group: str | None = None
+) -> None:
+    """Prepares the directory of a replica with a `broker.toml` of its own to join its group.
+
+    Args:
+        config: The file.
+        nameserver: The option as given; by default those in the file.
+        json_output: How to say that it is done.
+        group: The group that the file must name.
+
+    Raises:
+        UsageError: The file is of another group, or it is not certain which directory it means.
+        ConfigError: The file is wrong.
+        CommandError: The replica runs.
+    """
+    from broker.config import load_broker_config
+
+    settings = load_broker_config(config)
+    if group not in (None, settings.broker_name):
+        raise UsageError(f"{config} is of the group {settings.broker_name}, not of {group}")
+    start = f"start it: dledger broker start --config {config}"
+    _join_again(settings, str(config), start, nameserver, json_output=json_output)
+
+
+def _prepare(
+    cluster: Path | None, replica: str | None, nameserver: str | None, *, json_output: bool
+) -> None:
+    """Does the same for a replica of a plan."""
+    from cli.cluster.plan_host import part_here
+
+    path, plan = load(cluster)
+    place = part_here(list(plan.replicas()), replica, "REPLICA")
+    start = "it can start now"
+    _join_again(plan.config(place), str(path), start, nameserver, json_output=json_output)
+
+
+def _join_again(
+    settings: BrokerConfig, source: str, start: str, nameserver: str | None, *, json_output: bool
+) -> None:
+    from cli.cluster.membership import GroupMembers
+    from dledger.client.sync.admin import Admin
+
+    settings = trusted_replica(settings)
+    place = settings.replica
+    directory = settings.data_directory
+    table = probe.broker_runtime(place.address) or {}
+    if table.get("replicaId") == place.id:
+        raise CommandError(f"{place.id} runs (pid {table.get('pid')}); stop it first")
+    asked = nameserver or ";".join(settings.nameservers) or nameservers(None)
+    with Admin(nameserver=asked) as admin:
+        members = GroupMembers(admin, settings.broker_name, note)
+        is_member = members.configuration().member(place.id) is not None
+        if is_member and not directory.is_absolute() and not directory.exists():
+            raise UsageError(
+                f"{source} names the data directory {directory}, which is not in {Path.cwd()}; "
+                f"run this where {place.id} is started"
+            )
+        member = members.join(place.id, place.address, place.raft_address, directory)
+    if json_output:
+        say_json({"replica": place.id, "incarnation": member.incarnation})
+    else:
+        say(f"{place.id} is prepared; {start}")

@@ -1,0 +1,266 @@
+"""`dledger nameserver start` and `dledger broker start`: one server process, in the foreground.
+
+The process becomes the server (exec), so that it holds nothing of the command line's libraries.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Annotated, Literal, NoReturn
+
+import typer
+
+from cli.cluster.supervisor import server_environment
+from cli.errors import CommandError, UsageError
+from cli.options import hosts_plan
+from dledger.config import expand_path
+from dledger.runtime.logs import FORMAT_VARIABLE, LOG_FILE_VARIABLE
+from dledger.runtime.private_files import make_folder, open_private
+
+DEFAULT_LISTEN = "127.0.0.1:9876"
+
+nameserver_app = typer.Typer(help="Run a nameserver.", no_args_is_help=True)
+broker_app = typer.Typer(help="Run a broker replica.", no_args_is_help=True)
+
+
+@nameserver_app.callback()
+def _nameserver() -> None:
+    """Run a nameserver."""
+
+
+@broker_app.callback()
+def _broker() -> None:
+    """Run a broker replica."""
+
+
+PlanFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--cluster",
+        metavar="FILE",
+        parser=expand_path,
+        help="Take the settings from the plan of a cluster.",
+    ),
+]
+LogFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--log-file",
+        metavar="FILE",
+        parser=expand_path,
+        help="Log to this file. At 16 MiB it is renamed to .log.1 and started again.",
+    ),
+]
+JsonLogOption = Annotated[bool, typer.Option("--json", help="Log one JSON object a line.")]
+
+
+Listen = Annotated[
+    str | None,
+    typer.Option(
+        "--listen",
+        metavar="HOST:PORT",
+        help=f"Address to listen on; default: the plan's, or {DEFAULT_LISTEN}.",
+    ),
+]
+ExpirySeconds = Annotated[
+    float,
+    typer.Option(
+        "--expiry-seconds",
+        help="Forget brokers that were silent for this long; by default 2 minutes.",
+    ),
+]
+NameserverStartData = Annotated[
+    Path | None,
+    typer.Option(
+        "--data",
+        metavar="DIR",
+        parser=expand_path,
+        help="Directory for the key-value configuration; default: the plan's, or in memory.",
+    ),
+]
+Name = Annotated[
+    str | None,
+    typer.Option("--name", help="Which nameserver of the plan; default: this host's."),
+]
+Tls = Annotated[
+    Literal["disabled", "permissive", "enforcing"] | None,
+    typer.Option(
+        "--tls", help="disabled, permissive (default) or enforcing, as tls.mode of brokers."
+    ),
+]
+Certificate = Annotated[
+    Path | None,
+    typer.Option(
+        "--tls-certificate",
+        metavar="FILE",
+        parser=expand_path,
+        help="PEM file with the server's certificate and key.",
+    ),
+]
+Key = Annotated[
+    Path | None,
+    typer.Option(
+        "--tls-key",
+        metavar="FILE",
+        parser=expand_path,
+        help="PEM file with the key, if it is not in the same file.",
+    ),
+]
+Ca = Annotated[
+    Path | None,
+    typer.Option(
+        "--tls-ca",
+        metavar="FILE",
+        parser=expand_path,
+        help="PEM file with the authorities of brokers and clients.",
+    ),
+]
+Credentials = Annotated[
+    Path | None,
+    typer.Option(
+        "--credentials",
+        metavar="FILE",
+        parser=expand_path,
+        help="File of the cluster's own user, who alone may then change anything; with --access "
+        "reads or report, users with the right to it may, too.",
+    ),
+]
+ClientCertificates = Annotated[
+    Literal["none", "optional", "required"] | None,
+    typer.Option(
+        "--tls-client-certificates",
+        help="none (default), optional or required: whether clients that use TLS may or must show "
+        "a certificate of --tls-ca.",
+    ),
+]
+Access = Annotated[
+    Literal["changes", "report", "reads"] | None,
+    typer.Option(
+        "--access",
+        help="With --credentials: users are required for changes only (changes, the "
+        "default), also for reads (reads), or for reads not yet, only logged (report).",
+    ),
+]
+Balancers = Annotated[
+    str | None,
+    typer.Option(
+        "--balancers",
+        metavar="HOST,…",
+        help="Load balancers, whose connections begin with a PROXY header.",
+    ),
+]
+
+
+@nameserver_app.command("start")
+def nameserver_start(
+    listen: Listen = None,
+    expiry_seconds: ExpirySeconds = 120.0,
+    data: NameserverStartData = None,
+    cluster: PlanFile = None,
+    name: Name = None,
+    log_file: LogFile = None,
+    tls: Tls = None,
+    certificate: Certificate = None,
+    key: Key = None,
+    ca: Ca = None,
+    credentials: Credentials = None,
+    client_certificates: ClientCertificates = None,
+    access: Access = None,
+    balancers: Balancers = None,
+    json_output: JsonLogOption = False,
+) -> None:
+    """Run a nameserver until Ctrl-C."""
+    from broker.config import parse_address
+
+    arguments: list[str] = []
+    if cluster is not None:
+        from cli.cluster.plan_host import listen_address, part_here, tls_options
+
+        plan = hosts_plan(cluster.absolute())
+        place = part_here(plan.nameservers, name, "--name")
+        listen = listen or listen_address(place)
+        data = data or plan.data_directory / place.id
+        arguments += tls_options(plan)
+    listen = listen or DEFAULT_LISTEN
+    parse_address(listen, "--listen")
+    arguments += ["--listen", listen, "--expiry-seconds", f"{expiry_seconds:g}"]
+    if data is not None:
+        arguments += ["--data", str(data)]
+    for option, value in (
+        ("--tls", tls),
+        ("--tls-certificate", certificate),
+        ("--tls-key", key),
+        ("--tls-ca", ca),
+        ("--credentials", credentials),
+        ("--tls-client-certificates", client_certificates),
+        ("--access", access),
+        ("--balancers", balancers),
+    ):
+        if value is not None:
+            arguments += [option, str(value)]
+    _become("nameserver", arguments, log_file, json_log=json_output)
+
+
+@broker_app.command("start")
+def broker_start(
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", metavar="FILE", parser=expand_path, help="broker.toml"),
+    ] = None,
+    cluster: PlanFile = None,
+    replica: Annotated[
+        str | None,
+        typer.Option("--replica", help="Which replica of the plan; default: this host's."),
+    ] = None,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            "--data",
+            metavar="DIR",
+            parser=expand_path,
+            help="Data directory, instead of the plan's.",
+        ),
+    ] = None,
+    log_file: LogFile = None,
+    json_output: JsonLogOption = False,
+) -> None:
+    """Run one broker replica until Ctrl-C."""
+    if (config is None) == (cluster is None):
+        raise UsageError("name a broker.toml with --config, or a cluster's plan with --cluster")
+    if config is not None:
+        if replica is not None or data is not None:
+            raise UsageError("--replica and --data belong to --cluster; --config says both")
+        _become("broker", ["--config", str(config)], log_file, json_log=json_output)
+    from cli.cluster.plan_host import part_here
+
+    path = Path(str(cluster)).absolute()
+    place = part_here(list(hosts_plan(path).replicas()), replica, "--replica")
+    arguments = ["--cluster", str(path), "--replica", place.id]
+    if data is not None:
+        arguments += ["--data", str(data)]
+    _become("broker", arguments, log_file, json_log=json_output)
+
+
+def _become(
+    module: str, arguments: list[str], log_file: Path | None, *, json_log: bool
+) -> NoReturn:
+    sys.stdout.flush()
+    sys.stderr.flush()
+    command = [sys.executable, "-P", "-m", module, *arguments]
+    try:
+        if log_file is not None:
+            log_file = log_file.absolute()
+            make_folder(log_file.parent)
+            with open_private(log_file, "ab") as log:
+                for output in (1, 2):
+                    os.dup2(log.fileno(), output)
+        environment = server_environment(log_file)
+        if json_log:
+            environment[FORMAT_VARIABLE] = "json"
+        if log_file is not None:
+            environment[LOG_FILE_VARIABLE] = str(log_file)
+        os.execve(sys.executable, command, environment)  # noqa: S606 - no shell
+    except OSError as error:
+        raise CommandError(f"cannot start {module}: {error}") from error

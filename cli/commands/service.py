@@ -1,0 +1,269 @@
+"""`dledger service install|remove`: this host's part of a cluster as systemd's services."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import pwd
+import shutil
+import stat
+import sys
+import tomllib
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cli.cluster.systemd import UNIT_FOLDER, is_running, run_tool, systemctl, unit_user
+from cli.cluster.systemd_units import UnitSettings, has_state_directory, instance, unit_files
+from cli.commands.cluster import HostOption, HostsOption, PlanOption, load
+from cli.errors import CommandError, UsageError
+from cli.options import PLAN_PLACES, JsonOption
+from cli.output import note, say, say_json
+from dledger.config import expand_path
+from dledger.runtime.private_files import PUBLIC, make_folder, write_whole
+
+if TYPE_CHECKING:
+    from broker.cluster.plan import ClusterPlan
+
+app = typer.Typer(help="Run this host's servers under systemd.", no_args_is_help=True)
+
+COMMAND = Path("/usr/local/bin/dledger")
+USER = "dledger"
+
+Root = Annotated[
+    Path | None,
+    typer.Option(
+        "--root",
+        metavar="DIR",
+        parser=expand_path,
+        help="Install into the system below this folder, such as an image; start nothing.",
+    ),
+]
+
+
+@app.callback()
+def _service() -> None:
+    """Run this host's servers under systemd."""
+
+
+InstallUser = Annotated[
+    str | None,
+    typer.Option(
+        "--user",
+        help="User that runs the servers, created if missing; default: as installed last, else "
+        f"{USER}.",
+    ),
+]
+PrintOnly = Annotated[bool, typer.Option("--print", help="Print the units and change nothing.")]
+ReplacePlan = Annotated[
+    bool,
+    typer.Option("--replace-plan", help="Overwrite a plan in /etc/dledger that was edited."),
+]
+
+
+@app.command("install")
+def install(
+    cluster: PlanOption = None,
+    hosts: HostsOption = None,
+    host: HostOption = None,
+    user: InstallUser = None,
+    print_only: PrintOnly = False,
+    replace_plan: ReplacePlan = False,
+    root: Root = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Install, enable and start this host's nameserver and replicas.
+
+    The plan is copied to /etc/dledger, where other commands find the cluster's nameservers, and
+    `dledger` becomes a command of every user. Run it again after the plan or the program has
+    changed: what has changed is written, and nothing is restarted. A plan in /etc/dledger that was
+    edited since is left alone: then the command shows the difference and stops.
+    """
+    from cli.cluster.plan_host import hosts_here, planned_processes
+
+    path, plan = load(cluster, hosts)
+    user = user or unit_user("broker", _below(root, UNIT_FOLDER)) or USER
+    processes = planned_processes(plan, path, hosts_here(plan, host), plan.data_directory)
+    if not processes:
+        raise UsageError(f"no process of the plan lives on {host}")
+    program = _program()
+    own_plan = PLAN_PLACES[-1]
+    units = _units(plan, program, user)
+    instances = [instance(process.module, process.name) for process in processes]
+    if print_only:
+        for name, text in units.items():
+            say(f"# {UNIT_FOLDER / name}\n{text}")
+        say(f"# instances: {' '.join(instances)}")
+        return
+    plan_text = path.read_text(encoding="utf-8")
+    _check_whole_path(plan_text)
+    for text in plan.advice():
+        note(f"warning: {text}")
+    installed = _below(root, own_plan)
+    if not replace_plan:
+        _check_not_edited(installed, plan_text, path)
+    if root is None:
+        _check_system(program)
+        _make_user(user, plan.data_directory)
+        _hand_over_files(plan, user)
+        units = _units(plan, program, user)  # the data folder is there now
+    _write(installed, plan_text)
+    if path.resolve() != installed.resolve():
+        _write(_as_installed(installed), plan_text)
+    for name, text in units.items():
+        _write(_below(root, UNIT_FOLDER / name), text)
+    if root is not None:
+        systemctl("--root", str(root), "enable", *instances)
+        return
+    if shutil.which("dledger") is None and not COMMAND.is_symlink():
+        COMMAND.symlink_to(program.partition(" ")[0])
+    systemctl("daemon-reload")
+    systemctl("enable", "--now", *instances)
+    if json_output:
+        say_json({"started": instances})
+        return
+    say(f"started: {' '.join(instances)}")
+    say("see them with: systemctl status 'dledger-*'; their log: journalctl -u 'dledger-*'")
+    say("see the cluster with: dledger status")
+
+
+@app.command("remove")
+def remove(root: Root = None, json_output: JsonOption = False) -> None:
+    """Stop and disable this host's services and delete their units. Data and plan stay."""
+    folder = _below(root, UNIT_FOLDER)
+    wanted = folder / "multi-user.target.wants"
+    instances = sorted(path.name for path in wanted.glob("dledger-*@*.service"))
+    if instances:
+        systemctl(*(["--root", str(root), "disable"] if root else ["disable", "--now"]), *instances)
+    for path in folder.glob("dledger-*@.service"):
+        path.unlink()
+    if root is None:
+        systemctl("daemon-reload")
+        if COMMAND.is_symlink() and str(COMMAND.readlink()) == _program():
+            COMMAND.unlink()
+    if json_output:
+        say_json({"removed": instances})
+    else:
+        say(f"removed: {' '.join(instances) or 'nothing was installed'}")
+
+
+def _units(plan: ClusterPlan, program: str, user: str) -> dict[str, str]:
+    """Returns the units of this host by file name."""
+    folders = [plan.config(each).data_directory for each in plan.replicas()]
+    settings = UnitSettings(
+        program=program,
+        plan=PLAN_PLACES[-1],
+        data=plan.data_directory,
+        user=user,
+        folders=[each for each in folders if not each.is_relative_to(plan.data_directory)],
+    )
+    return unit_files(settings)
+
+
+def _hand_over_files(plan: ClusterPlan, user: str) -> None:
+    """Lets the servers' user read its secrets, and write its data."""
+    from cli.cluster.security_files import secret_files
+
+    for secret in secret_files(plan):
+        secret.chmod(stat.S_IMODE(secret.stat().st_mode) & ~0o077)  # only its owner may read it
+        shutil.chown(secret, user)
+    if not has_state_directory(plan.data_directory):
+        _make_public_folder(plan.data_directory.parent)
+        make_folder(plan.data_directory)
+        shutil.chown(plan.data_directory, user, user)
+
+
+def _check_whole_path(plan_text: str) -> None:
+    """Refuses a data directory that is another one for the services than for who reads the plan.
+
+    Raises:
+        UsageError: It depends on the user or on the folder in which a process begins.
+    """
+    named = tomllib.loads(plan_text).get("data_directory")
+    if isinstance(named, str) and not named.strip().startswith("/"):
+        raise UsageError(f"data_directory = {named!r} must be a whole path, as /var/lib/dledger")
+
+
+def _program() -> str:
+    """Returns the command that the services run."""
+    beside = Path(sys.executable).parent / "dledger"
+    if beside.is_file():
+        return str(beside)
+    return f"{sys.executable} -P -m dledger"
+
+
+def _check_system(program: str) -> None:
+    """Refuses where the services could not be installed or would not start."""
+    if not is_running():
+        raise CommandError(
+            "systemd does not run here; use `dledger cluster start`, or --print for the units"
+        )
+    if os.geteuid() != 0:
+        raise CommandError("installing services needs root")
+    file = Path(program.partition(" ")[0])
+    for place in (file, *file.resolve().parents, *file.parents):
+        if not place.stat().st_mode & 0o001:
+            raise UsageError(
+                f"other users cannot read {place}, where the program is installed: install it "
+                "elsewhere, such as in /opt/dledger, or name a user who can with --user"
+            )
+
+
+def _make_user(name: str, home: Path) -> None:
+    try:
+        pwd.getpwnam(name)
+    except KeyError:
+        if shutil.which("useradd") is None:
+            raise CommandError(f"there is no user {name}; make it, or take --user") from None
+        options = ["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"]
+        run_tool(["useradd", *options, "--home-dir", str(home), name])
+        note(f"user {name} was created")
+
+
+def _below(root: Path | None, path: Path) -> Path:
+    return path if root is None else root / path.relative_to("/")
+
+
+def _check_not_edited(installed: Path, text: str, source: Path) -> None:
+    """Refuses to write over a plan that somebody has changed where it was installed.
+
+    Raises:
+        CommandError: It differs from this one, and from what came from elsewhere last.
+    """
+    if not installed.exists():
+        return
+    held = installed.read_text(encoding="utf-8")
+    before = _as_installed(installed)
+    if held == text or (before.exists() and before.read_text(encoding="utf-8") == held):
+        return
+    lines = difflib.unified_diff(
+        held.splitlines(), text.splitlines(), str(installed), str(source), n=1, lineterm=""
+    )
+    raise CommandError(
+        f"{installed} was edited, and {source} would undo that:\n"
+        + "\n".join(lines)
+        + f"\nto install what is there: --cluster {installed}; to write over it: --replace-plan"
+    )
+
+
+def _as_installed(path: Path) -> Path:
+    """Returns where a copy is kept of a plan as it came here from elsewhere."""
+    return path.with_name(f".{path.name}.installed")
+
+
+def _write(path: Path, text: str) -> None:
+    """Writes a file that the services' user and everybody else may read."""
+    _make_public_folder(path.parent)
+    if not path.exists() or path.read_text(encoding="utf-8") != text:
+        write_whole(path, text.encode(), PUBLIC)
+        note(f"{path} was written")
+    elif path.stat().st_mode & PUBLIC != PUBLIC:  # as somebody has copied it here
+        path.chmod(PUBLIC)
+
+
+def _make_public_folder(path: Path) -> None:
+    for level in reversed((path, *path.parents)):
+        if not level.exists():
+            level.mkdir()
+            level.chmod(0o755)  # root's umask may be a strict one

@@ -1,0 +1,399 @@
+"""`dledger up`, `down` and `status`: a whole cluster on this machine."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from types import FrameType
+from typing import Annotated, Any
+
+import typer
+
+from cli.cluster import START_TIMEOUT_S, STOP_GRACE_S, LocalCluster
+from cli.cluster.layout import DEFAULT_PORT_BASE, ClusterSpec
+from cli.cluster.local_files import load_layout
+from cli.cluster.processes import servers_in
+from cli.cluster.status import (
+    ClusterStatus,
+    ReplicaStatus,
+    ask_cluster,
+    discover,
+    questions,
+    with_members,
+    with_remembered,
+)
+from cli.cluster.supervisor import StopResult
+from cli.errors import CommandError, ExitCode, UsageError
+from cli.options import (
+    DEFAULT_DATA,
+    DataOption,
+    JsonOption,
+    NameserverOption,
+    local_plan,
+    named_plan,
+    nameserver_list,
+)
+from cli.output import clear_screen, is_interactive, note, say, say_json, say_table
+from cli.shell import command_line
+from cli.web.background import ConsoleBeside, is_installed
+from dledger.tls.expiry import WARNING_DAYS
+
+_WATCH_S = 1.0
+_CHECK_S = 0.25
+_SETTLE_S = 2.0  # how long `up` waits for followers once all groups serve
+
+Groups = Annotated[
+    int | None, typer.Option("--groups", help="Broker groups, each with a leader; default 1.")
+]
+Replicas = Annotated[
+    int | None, typer.Option("--replicas", help="Replicas of each group: 1, 3 or 5; default 3.")
+]
+Nameservers = Annotated[int | None, typer.Option("--nameservers", help="Nameservers; default 1.")]
+PortBase = Annotated[
+    int | None,
+    typer.Option(
+        "--port-base", help=f"First port; the others follow it. Default: {DEFAULT_PORT_BASE}."
+    ),
+]
+Flush = Annotated[
+    str | None,
+    typer.Option(
+        "--flush",
+        help="sync (default): acknowledge messages when a majority has synced them; async: "
+        "when they are in its page cache.",
+    ),
+]
+Detach = Annotated[bool, typer.Option("--detach", help="Leave the processes running and return.")]
+Timeout = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the leaders.")]
+Grace = Annotated[
+    float, typer.Option("--grace", help="Seconds to wait before a process is killed.")
+]
+
+
+UpConsole = Annotated[
+    bool | None,
+    typer.Option(help="The web console beside it; by default if a person runs this."),
+]
+
+
+def up(
+    groups: Groups = None,
+    replicas: Replicas = None,
+    nameservers: Nameservers = None,
+    data: DataOption = DEFAULT_DATA,
+    port_base: PortBase = None,
+    flush: Flush = None,
+    detach: Detach = False,
+    console: UpConsole = None,
+    timeout: Timeout = START_TIMEOUT_S,
+    json_output: JsonOption = False,
+) -> None:
+    """Start a cluster on this machine and wait until it serves.
+
+    If the data directory already holds a cluster, only processes that do not run are started.
+    """
+    asked = {
+        "groups": groups,
+        "replicas": replicas,
+        "nameservers": nameservers,
+        "port_base": port_base,
+    }
+    spec = _spec(data, {name: value for name, value in asked.items() if value is not None}, flush)
+    began = time.monotonic()
+    cluster = LocalCluster(data, spec)
+    beside = ConsoleBeside(cluster.directory)
+    with stop_signals(detach) as stopping:
+        started = cluster.start()
+        try:
+            _wait(cluster, timeout, stopping)
+        except BaseException:
+            # What ran before stays; what we started is of no use.
+            stop_or_kill(cluster.stop_started)
+            raise
+        try:
+            status = cluster.wait_settled(_SETTLE_S)
+            took_s = time.monotonic() - began
+            if json_output:
+                say_json({**status.to_json(), "started": started, "seconds": round(took_s, 3)})
+            else:
+                _say_ready(cluster, status, started, took_s)
+            if is_interactive() if console is None else console:
+                _start_console(cluster, beside)
+            failures = cluster.failures()
+            for failure in failures.values():
+                note(f"error: {failure}")
+            if detach:
+                if failures:
+                    raise typer.Exit(ExitCode.FAILED)
+                return
+            note("Ctrl-C stops the cluster.")
+            _watch_processes(cluster, stopping)
+        finally:
+            if not detach:  # whatever ends this command, a closed pipe too
+                tell_stopped(beside.stop(), STOP_GRACE_S)
+                tell_stopped(stop_or_kill(cluster.stop), STOP_GRACE_S)
+
+
+def down(
+    data: DataOption = DEFAULT_DATA, grace: Grace = STOP_GRACE_S, json_output: JsonOption = False
+) -> None:
+    """Stop a cluster that `dledger up` started. Its data stays."""
+    directory = data.resolve()
+    # Its plan may have been deleted while it ran.
+    is_lost = load_layout(directory) is None and any(servers_in(directory))
+    results = ConsoleBeside(directory).stop()
+    results += LocalCluster(directory, ClusterSpec() if is_lost else None).stop(grace)
+    say_stopped(results, grace, json_output=json_output)
+
+
+def status(
+    data: DataOption = DEFAULT_DATA,
+    nameserver: NameserverOption = None,
+    watch: Annotated[bool, typer.Option("--watch", help="Repeat until Ctrl-C.")] = False,
+    json_output: JsonOption = False,
+) -> None:
+    """Show every nameserver and replica: role, term, log positions.
+
+    Exits 0 if every broker group has a leader, 4 if one has none, 1 if no nameserver
+    answers and there is no plan.
+    """
+    try:
+        while True:
+            current = _ask(data, nameserver)
+            if watch and not json_output:
+                clear_screen()
+            if json_output:
+                say_json(current.to_json())
+            else:
+                _say_status(current)
+            if not watch:
+                break
+            time.sleep(_WATCH_S)
+    except KeyboardInterrupt:
+        return
+    if not current.is_serving:
+        raise typer.Exit(ExitCode.VIOLATION)
+
+
+# --- private ------------------------------------------------------------------------------------
+
+
+def _spec(data: Path, asked: dict[str, int], flush: str | None) -> ClusterSpec:
+    """Returns what to set up; refuses options that contradict what the directory holds."""
+    if flush not in (None, "sync", "async"):
+        raise UsageError(f"--flush must be sync or async, not {flush}")
+    existing = load_layout(data.resolve())
+    settings: dict[str, Any] = {"store": {"flush": flush}} if flush else {}
+    if existing is None:
+        return ClusterSpec(settings=settings, **asked)  # type: ignore[arg-type]
+    for name, value in asked.items():
+        has = getattr(existing.spec, name)
+        if has != value:
+            option = "--" + name.replace("_", "-")
+            raise UsageError(
+                f"{data} holds a cluster with {option} {has}, not {value}; omit {option} or "
+                "choose another --data"
+            )
+    has_flush = existing.spec.settings.get("store", {}).get("flush", "sync")
+    if flush is not None and flush != has_flush:
+        raise UsageError(f"{data} holds a cluster with --flush {has_flush}, not {flush}")
+    return replace(existing.spec, settings={**existing.spec.settings, **settings})
+
+
+def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> None:
+    """Waits until the cluster serves, telling a person how far it is.
+
+    Raises:
+        CommandError: It does not serve in time, or Ctrl-C came first.
+    """
+    spinner = None
+    if is_interactive():
+        from rich.console import Console
+
+        spinner = Console(stderr=True).status("starting ...")
+
+    def show(current: ClusterStatus) -> None:
+        if stopping.is_set():
+            raise CommandError("stopped before the cluster served")
+        if spinner is not None:
+            answering = sum(r.answers for group in current.groups for r in group.replicas)
+            leaders = sum(group.leader is not None for group in current.groups)
+            spinner.update(
+                f"{answering} replicas answer, {leaders} of {len(current.groups)} groups serve"
+            )
+
+    with spinner or contextlib.nullcontext():
+        cluster.wait_serving(timeout, show)
+
+
+def _say_ready(
+    cluster: LocalCluster, status: ClusterStatus, started: list[str], took_s: float
+) -> None:
+    what = f"processes started: {len(started)}" if started else "everything was running"
+    say(f"ready after {took_s:.2f} s ({what}); data in {cluster.directory}")
+    say(f"nameserver  {cluster.nameserver}")
+    say(f"gRPC (5.x)  {cluster.grpc}")
+    for group in status.groups:
+        for replica in group.replicas:
+            say(f"{replica.id:<11} {replica.address}  {replica.role or 'down'}")
+    if cluster.nameserver != f"127.0.0.1:{DEFAULT_PORT_BASE}":
+        say(f"export DLEDGER_NAMESERVER='{cluster.nameserver}'")
+
+
+def _start_console(cluster: LocalCluster, beside: ConsoleBeside) -> None:
+    """Starts the web console and says where it is; the cluster does without if need be."""
+    if not is_installed():
+        note("no web console: it needs pip install 'dledger-mq[console]'")
+        return
+    try:
+        note(f"console     {beside.start(cluster.layout.spec.port_base)}")
+    except CommandError as error:
+        note(f"no web console: {error}")
+
+
+@contextmanager
+def stop_signals(detach: bool) -> Iterator[threading.Event]:
+    """In the foreground Ctrl-C and SIGTERM ask for an orderly stop; the second Ctrl-C interrupts.
+
+    The processes are in sessions of their own, so a Ctrl-C reaches only us.
+    """
+    stopping = threading.Event()
+    if detach or threading.current_thread() is not threading.main_thread():
+        yield stopping
+        return
+
+    def ask(number: int, frame: FrameType | None) -> None:
+        if stopping.is_set():
+            raise KeyboardInterrupt
+        stopping.set()
+
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    previous = {number: signal.signal(number, ask) for number in numbers}
+    try:
+        yield stopping
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
+def _watch_processes(cluster: LocalCluster, stopping: threading.Event) -> None:
+    """Reports processes that end and those that another `up` brings back, until asked to stop."""
+    down_now = set(cluster.failures())
+    while not stopping.wait(_CHECK_S):
+        cluster.refresh()
+        failures = cluster.failures()
+        for name in sorted(down_now - failures.keys()):
+            note(f"{name} runs again")
+        for name in sorted(failures.keys() - down_now):
+            note(failures[name])
+            command = command_line("up", detach=True, data=str(cluster.directory))
+            note(f"start it again with: {command}")
+        down_now = set(failures)
+
+
+def stop_or_kill(stop: Callable[[float], list[StopResult]]) -> list[StopResult]:
+    """Stops processes in order; another Ctrl-C kills what still runs."""
+    try:
+        return stop(STOP_GRACE_S)
+    except KeyboardInterrupt:
+        stop(0.0)
+        raise
+
+
+def tell_stopped(results: list[StopResult], grace: float) -> None:
+    """Says how each process was stopped."""
+    for result in results:
+        if result.killed:
+            note(f"{result.name} (pid {result.pid}) did not stop within {grace:g} s: killed")
+        else:
+            note(f"{result.name} stopped")
+
+
+def say_stopped(results: list[StopResult], grace: float, *, json_output: bool) -> None:
+    """Says at the end of a command what it has stopped."""
+    if json_output:
+        say_json([{"process": result.name, "killed": result.killed} for result in results])
+        return
+    tell_stopped(results, grace)
+    if not results:
+        note("nothing was running")
+
+
+def _ask(data: Path, nameserver: str | None) -> ClusterStatus:
+    """Asks the cluster of the data directory, or the one that a nameserver knows."""
+    if local_plan(nameserver, data) is not None:
+        return LocalCluster(data).status()
+    addresses = nameserver_list(nameserver, data)
+    planned = named_plan(nameserver, data)
+    asked = discover(addresses)
+    if planned is not None:
+        from cli.cluster.plan_host import plan_layout
+
+        own = questions(plan_layout(planned))
+        places = {question.address for question in own}
+        asked = own + [each for each in asked if each.address not in places]
+    current = with_members(with_remembered(ask_cluster(addresses, asked)))
+    if planned is None and not any(server.alive for server in current.nameservers):
+        text = f"no nameserver answers at {';'.join(addresses)}"
+        raise CommandError(text, ExitCode.FAILED)
+    return current
+
+
+def _say_status(status: ClusterStatus) -> None:
+    say_table(
+        ["nameserver", "state"],
+        [[server.address, "alive" if server.alive else "down"] for server in status.nameservers],
+    )
+    for group in status.groups:
+        say_table(
+            [
+                "replica",
+                "role",
+                "member",
+                "address",
+                "raft",
+                "pid",
+                "commit",
+                "applied",
+                "durable",
+                "log MB",
+            ],
+            [
+                [
+                    replica.id,
+                    replica.role or _state(replica),
+                    replica.member or "-",
+                    replica.address,
+                    replica.raft_address,
+                    str(replica.pid or "-"),
+                    replica.commit_index,
+                    replica.applied_index,
+                    replica.durable_index,
+                    None if replica.log_bytes is None else replica.log_bytes / 1e6,
+                ]
+                for replica in group.replicas
+            ],
+            title=f"{group.name}  term {group.term or '-'}  leader {group.leader or 'none'}",
+        )
+        for replica in group.replicas:
+            if replica.refusal:
+                note(f"{replica.id} was not checked: {replica.refusal}")
+            days = replica.certificate_days
+            if days is not None and days < WARNING_DAYS:
+                note(
+                    f"the certificate of {replica.id} expires in {days} days, and nobody can "
+                    "connect then: renew it (`dledger cert create --dir` and the folder of its "
+                    "authority)"
+                )
+
+
+def _state(replica: ReplicaStatus) -> str:
+    if replica.refusal:
+        return "refused"
+    return "silent" if replica.alive else "down"

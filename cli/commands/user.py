@@ -1,0 +1,274 @@
+"""`dledger user`: who may use a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from cli.errors import CommandError, UsageError
+from cli.options import JsonOption, NameserverOption
+from cli.output import note, say, say_json, say_table
+from cli.runner import ask
+from dledger.access.credentials import (
+    Credentials,
+    check_name,
+    check_secret,
+    make_secret,
+    write_credentials,
+)
+from dledger.config import expand_path, read_toml
+from dledger.errors import DLedgerError
+
+if TYPE_CHECKING:
+    from dledger.client.admin.users import UserDescription, UserRule, Users
+
+app = typer.Typer(help="Manage users.", no_args_is_help=True)
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The user.")]
+OutOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--out",
+        metavar="FILE",
+        parser=expand_path,
+        help="Write name and secret there (mode 600), for DLEDGER_CREDENTIALS; print nothing.",
+    ),
+]
+SecretFileOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--secret-from",
+        metavar="FILE",
+        parser=expand_path,
+        help="Take the secret from a credentials file; default: a new one.",
+    ),
+]
+_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+@app.command("list")
+def list_users(nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
+    """Show all users but the cluster's own."""
+    users = read_users(nameserver)
+    if json_output:
+        say_json([user_fields(user) for user in users])
+        return
+    rows = [
+        [
+            user.name,
+            "super" if user.is_super else "normal",
+            "yes" if user.is_enabled else "no",
+            len(user.rules),
+            f"differs in {', '.join(user.missing)}" if user.missing else "",
+        ]
+        for user in users
+    ]
+    say_table(["user", "type", "enabled", "rules", ""], rows)
+
+
+@app.command("show")
+def show_user(
+    name: Name, nameserver: NameserverOption = None, json_output: JsonOption = False
+) -> None:
+    """Show a user and the user's rights."""
+    user = find_user(nameserver, name)
+    if json_output:
+        say_json(user_fields(user))
+        return
+    say(
+        f"{user.name}: {'super' if user.is_super else 'normal'}, "
+        f"{'enabled' if user.is_enabled else 'disabled'}"
+    )
+    if user.missing:
+        note(f"broker group {', '.join(user.missing)} knows another record of this user")
+    say_rules([user])
+
+
+@app.command("create")
+def create_user(
+    name: Name,
+    is_super: Annotated[bool, typer.Option("--super", help="May do everything.")] = False,
+    secret_from: SecretFileOption = None,
+    out: OutOption = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Create a user and print the secret, which is not shown again."""
+    check_name(name)
+    secret = _secret(name, secret_from)
+    _hand_out(
+        Credentials(access_key=name, secret_key=secret),
+        out,
+        lambda users: users.create(name, secret, is_super=is_super),
+        nameserver,
+        json_output=json_output,
+    )
+
+
+@app.command("rotate")
+def rotate_secret(
+    name: Name,
+    grace: Annotated[
+        str, typer.Option(metavar="TIME", help="For how long the old secret stays valid: 30m, 2d.")
+    ] = "1h",
+    secret_from: SecretFileOption = None,
+    out: OutOption = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Give a user a new secret and print it. The old one stays valid for a while."""
+    secret, grace_ms = _secret(name, secret_from), _milliseconds(grace)
+    _hand_out(
+        Credentials(access_key=name, secret_key=secret),
+        out,
+        lambda users: users.update(name, secret=secret, grace_ms=grace_ms),
+        nameserver,
+        json_output=json_output,
+    )
+
+
+@app.command("update")
+def update_user(
+    name: Name,
+    is_super: Annotated[
+        bool | None,
+        typer.Option("--super/--normal", help="May do everything, or only what rules allow."),
+    ] = None,
+    is_enabled: Annotated[
+        bool | None, typer.Option("--enable/--disable", help="A disabled user is refused at once.")
+    ] = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Enable or disable a user, or make it a super user."""
+    if is_super is None and is_enabled is None:
+        raise UsageError("nothing to change; see --super, --normal, --enable, --disable")
+    change(nameserver, lambda users: users.update(name, is_super=is_super, is_enabled=is_enabled))
+    if json_output:
+        say_json({"user": name, "super": is_super, "enabled": is_enabled})
+
+
+@app.command("delete")
+def delete_user(
+    name: Name, nameserver: NameserverOption = None, json_output: JsonOption = False
+) -> None:
+    """Delete a user and the user's rules."""
+    change(nameserver, lambda users: users.delete(name))
+    if json_output:
+        say_json({"user": name, "deleted": True})
+
+
+# --- inside ---------------------------------------------------------------------------------------
+
+
+def read_users(nameserver: str | None) -> list[UserDescription]:
+    """Returns the users whom one may see."""
+    return ask(nameserver, lambda admin: admin.users().list())
+
+
+def find_user(nameserver: str | None, name: str) -> UserDescription:
+    """Returns a user."""
+    for user in read_users(nameserver):
+        if user.name == name:
+            return user
+    raise CommandError(f"there is no user {name}")
+
+
+def change(nameserver: str | None, work: Callable[[Users], Coroutine[Any, Any, None]]) -> None:
+    """Changes users in all broker groups."""
+    ask(nameserver, lambda admin: work(admin.users()), changes=True)
+
+
+def _secret(name: str, source: Path | None) -> str:
+    if source is None:
+        return make_secret()
+    secret = read_toml(source).get("secret_key")
+    if not isinstance(secret, str):
+        raise UsageError(f"{source} has no secret_key")
+    check_secret(secret)
+    return secret
+
+
+def _hand_out(
+    credentials: Credentials,
+    out: Path | None,
+    work: Callable[[Users], Coroutine[Any, Any, None]],
+    nameserver: str | None,
+    *,
+    json_output: bool,
+) -> None:
+    """Makes a change by which a user gets a secret, then hands that out, once."""
+    if out is not None and out.exists():
+        raise UsageError(f"{out} exists; it may hold the secret that programs use now")
+    try:
+        change(nameserver, work)
+    except DLedgerError as error:
+        if not error.definite:  # the secret may count, at least somewhere
+            _show(credentials, out, json_output=json_output)
+        raise
+    _show(credentials, out, json_output=json_output)
+
+
+def _show(credentials: Credentials, out: Path | None, *, json_output: bool) -> None:
+    name, secret = credentials.access_key, credentials.secret_key
+    if out is None:
+        if json_output:
+            say_json({"user": name, "secret_key": secret})
+        else:
+            say(secret)
+        return
+    try:
+        write_credentials(out, credentials)
+        if json_output:
+            say_json({"user": name, "file": str(out)})
+    except OSError as error:
+        say(secret)  # nobody could find it again
+        raise CommandError(f"cannot write {out}: {error.strerror or error}") from error
+
+
+def _milliseconds(text: str) -> int:
+    number, unit = text[:-1], text[-1:]
+    if text == "0":
+        return 0
+    if not (number.isascii() and number.isdigit()) or unit not in _UNITS:
+        raise UsageError(f"{text!r} is not a time; write 0, 90s, 30m, 2h or 1d")
+    return int(number) * _UNITS[unit] * 1000
+
+
+def say_rules(users: list[UserDescription]) -> None:
+    """Prints who may do what."""
+    rows = [
+        [
+            user.name,
+            "allow" if rule.allow else "DENY",
+            rule.resource,
+            " ".join(rule.actions),
+            " ".join(rule.sources) or "everywhere",
+        ]
+        for user in users
+        for rule in user.rules
+    ]
+    say_table(["user", "", "resource", "actions", "from"], rows)
+
+
+def user_fields(user: UserDescription) -> dict[str, object]:
+    """Returns a user for programs."""
+    return {
+        "user": user.name,
+        "super": user.is_super,
+        "enabled": user.is_enabled,
+        "rules": [_rule_fields(rule) for rule in user.rules],
+        **({"differsIn": list(user.missing)} if user.missing else {}),
+    }
+
+
+def _rule_fields(rule: UserRule) -> dict[str, object]:
+    return {
+        "resource": rule.resource,
+        "actions": list(rule.actions),
+        "from": list(rule.sources),
+        "allow": rule.allow,
+    }

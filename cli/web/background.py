@@ -1,0 +1,65 @@
+"""The console that `dledger up` starts beside its cluster, and `dledger down` stops."""
+
+from __future__ import annotations
+
+import time
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from cli.cluster.layout import HOST
+from cli.cluster.supervisor import ProcessPlan, StopResult, Supervisor, log_tail
+from cli.errors import CommandError
+from dledger.clock import SystemClock
+from dledger.net.addresses import join_address
+
+NEEDED: Final = ("starlette", "uvicorn", "jinja2")
+BEFORE_CLUSTER: Final = 6  # its port lies so far before the cluster's first
+READY_S: Final = 15.0
+STOP_S: Final = 5.0
+_POLL_S: Final = 0.02
+
+
+def is_installed() -> bool:
+    """Whether the packages are there that the console needs."""
+    return all(find_spec(name) is not None for name in NEEDED)
+
+
+class ConsoleBeside:
+    """The console process of a data directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory.resolve()
+        self._supervisor = Supervisor(SystemClock())
+
+    def start(self, port_base: int) -> str:
+        """Starts it, if it does not run; returns its address.
+
+        Raises:
+            CommandError: It does not come up; the text says why.
+        """
+        address = join_address(HOST, port_base - BEFORE_CLUSTER)
+        plan, supervisor = self._plan(address), self._supervisor
+        if supervisor.running_pid(plan) is None:
+            supervisor.start(plan)
+        deadline = time.monotonic() + READY_S
+        while address not in log_tail(plan):  # it says where it serves
+            if supervisor.running_pid(plan) is None:
+                raise CommandError(log_tail(plan, 1).removeprefix("error: ") or "it has ended")
+            if time.monotonic() > deadline:
+                raise CommandError(f"it does not answer after {READY_S:g} s")
+            time.sleep(_POLL_S)
+        return f"http://{address}/"
+
+    def stop(self) -> list[StopResult]:
+        """Stops it, if it runs."""
+        return self._supervisor.stop_all([self._plan("")], STOP_S)
+
+    def _plan(self, address: str) -> ProcessPlan:
+        return ProcessPlan(
+            name="console",
+            module="cli",
+            arguments=("console", "--data", str(self._directory), "--listen", address),
+            marker=str(self._directory),
+            directory=self._directory / "console",
+        )

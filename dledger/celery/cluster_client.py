@@ -1,0 +1,287 @@
+"""A process's way to a cluster: one loop, one producer, however many connections kombu opens.
+
+Celery keeps ten connections for publishing alone. A connection here is a share in a link; the last
+one to go closes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import functools
+import logging
+import os
+import threading
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from dledger.celery.options import Cluster
+from dledger.client.admin.client import AsyncAdmin
+from dledger.client.producer.producer import AsyncProducer
+from dledger.client.sync.background_loop import BackgroundLoop
+from dledger.client.sync.primitives import Room
+from dledger.client.tasks import TaskSet
+from dledger.errors import ClientClosedError, DLedgerError, RouteNotFoundError
+from dledger.message import Message
+from dledger.model import GroupConfig
+from dledger.runtime import forks
+
+if TYPE_CHECKING:
+    from dledger.celery.mailboxes import Mailbox
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+CLOSE_S: Final = 10.0
+_UNCONFIRMED_MAX: Final = 5000
+_EXCHANGE_QUEUES: Final = 1  # so that what is published to an exchange stays in order
+
+
+class Link:
+    """Runs asynchronous clients of one cluster for the threads of this process."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.shares = 0
+        self.mailboxes: dict[str, Mailbox] = {}  # queues that belong to this process
+        self._loop = BackgroundLoop(f"dledger {cluster.nameservers[0]}")
+        self._producer: AsyncProducer | None = None
+        self._admin: AsyncAdmin | None = None
+        self._tasks = TaskSet()
+        self._unconfirmed = Room(_UNCONFIRMED_MAX)
+        self._creating = asyncio.Lock()
+        self._known: set[str] = set()  # topics and groups that need not be created
+
+    def __repr__(self) -> str:
+        return f"<Link {self.cluster} shares={self.shares}>"
+
+    @property
+    def identity(self) -> dict[str, Any]:
+        """What every client of the cluster is given."""
+        cluster = self.cluster
+        return {
+            "nameserver": cluster.nameservers,
+            "access_key": cluster.access_key,
+            "secret_key": cluster.secret_key,
+            "tls": cluster.tls,
+        }
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it can be used: not after it was closed, nor in a child of its process."""
+        return self._loop.is_running
+
+    # --- life -----------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Starts the loop and its clients. Needs no broker to be up yet."""
+        forks.tell_in_child(self)
+        self._loop.start()
+        self._loop.run(self._start())
+
+    async def _start(self) -> None:
+        self._producer = AsyncProducer("celery", **self.identity)
+        self._admin = AsyncAdmin(**self.identity)
+        await self._producer.start()
+        await self._admin.start()
+
+    def close(self) -> None:
+        """Waits for what is on its way, and ends the loop."""
+        if not self._loop.is_running:
+            return
+        try:
+            self._loop.run(self._close())
+        except ClientClosedError:
+            pass  # by another thread
+        finally:
+            self._loop.stop()
+
+    async def _close(self) -> None:
+        await self._tasks.drain(CLOSE_S)
+        await self.producer.close()
+        await self.admin.close()
+
+    def forked(self) -> None:
+        """Leaves everything to the parent, in a child that was forked from it."""
+        self._loop.forked()
+
+    # --- use ------------------------------------------------------------------------------------
+
+    @property
+    def producer(self) -> AsyncProducer:
+        """Sends. Loop only."""
+        assert self._producer is not None
+        return self._producer
+
+    @property
+    def admin(self) -> AsyncAdmin:
+        """Creates and looks at things. Loop only."""
+        assert self._admin is not None
+        return self._admin
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs a coroutine on the loop and returns its result."""
+        return self._loop.run(work)
+
+    def send_and_wait(
+        self, message: Message, deliver_at: float | None, *, is_exchange: bool
+    ) -> None:
+        """Does what `send` does, from another thread, with as few turns of the loop as it takes."""
+        if is_exchange and message.topic not in self._known:
+            self._loop.run(self.ensure_topic(message.topic, is_exchange=True))
+        producer = self.producer
+        send = functools.partial(producer.send, message, deliver_at=deliver_at)
+        self._loop.run_future(send, producer.flush)
+
+    def call_soon(self, callback: Callable[..., object], *args: object) -> None:
+        """Has a function called on the loop."""
+        self._loop.call_soon(callback, *args)
+
+    def begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Runs a coroutine on the loop and does not wait for it; a failure is logged."""
+        self._loop.call_soon(self.spawn, work, name)
+
+    def send_later(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Does the same for a message that matters: waits if too many are under way."""
+        self._unconfirmed.take()
+
+        async def send() -> None:
+            try:
+                await work
+            finally:
+                self._unconfirmed.give_back()
+
+        sending = send()
+        try:
+            self.begin(sending, name)
+        except ClientClosedError:
+            sending.close()
+            work.close()
+            self._unconfirmed.give_back()
+            raise
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Does the same on the loop."""
+        self._tasks.spawn(work, name)
+
+    async def send(
+        self, message: Message, deliver_at: float | None = None, *, is_exchange: bool = False
+    ) -> None:
+        """Sends a message; on return it is committed by a majority."""
+        if is_exchange:
+            await self.ensure_topic(message.topic, is_exchange=True)
+        await self.producer.send(message, deliver_at=deliver_at)
+
+    async def has_topic(self, topic: str) -> bool:
+        """Whether there is a topic."""
+        try:
+            await self.admin.queues(topic)
+        except RouteNotFoundError:
+            return False
+        return True
+
+    async def ensure_topic(self, topic: str, *, is_exchange: bool = False) -> None:
+        """Creates a topic unless there is one."""
+        if topic in self._known:
+            return
+        async with self._creating:
+            if topic not in self._known and not await self.has_topic(topic):
+                await self._create_topic(topic, is_exchange=is_exchange)
+            self._known.add(topic)
+
+    async def _create_topic(self, topic: str, *, is_exchange: bool) -> None:
+        if is_exchange:
+            names = sorted((await self.admin.cluster()).brokers)[:1]
+            await self.admin.create_topic(topic, queue_count=_EXCHANGE_QUEUES, broker_names=names)
+        else:
+            await self.admin.create_topic(topic)
+        logger.info("topic created topic=%s", topic)
+
+    async def prioritize(self, topic: str, priority_max: int) -> None:
+        """Sees to it that a topic tells priorities apart, from 0 to the highest."""
+        name = f"{topic} priorities {priority_max}"
+        if name in self._known:
+            return
+        known = (await self.admin.topic(topic)).values()
+        if any(config.write_queue_count <= priority_max for config in known):
+            await self.admin.create_topic(topic, queue_count=priority_max + 1)
+        if any(config.attributes.get("message.type") != "PRIORITY" for config in known):
+            await self.admin.inspector().change_topic(topic, {"message.type": "PRIORITY"})
+        self._known.add(name)
+
+    async def limit_deliveries(self, group: str, count: int) -> None:
+        """Sees to it that what was given to a group so often in vain becomes a dead letter."""
+        name = f"{group} {count}"
+        if name in self._known:
+            return
+        groups = {config.name: config for config in await self.admin.groups()}
+        config = groups.get(group, GroupConfig(name=group))
+        if group not in groups or config.retry_max != count - 1:
+            changed = {field: getattr(config, field) for field in config.__struct_fields__}
+            await self.admin.create_group(GroupConfig(**{**changed, "retry_max": count - 1}))
+        self._known.add(name)
+
+    def knows(self, name: str) -> bool:
+        """Whether something is known to exist."""
+        return name in self._known
+
+    def note(self, name: str) -> None:
+        """Takes note that something exists."""
+        self._known.add(name)
+
+    def forget(self, name: str) -> None:
+        """Takes note that a queue is gone, and all that belonged to it."""
+        self._known = {known for known in self._known if known.partition(" ")[0] != name}
+
+
+class Links:
+    """The links of this process."""
+
+    def __init__(self) -> None:
+        self._locks: dict[int, threading.Lock] = {}  # by process
+        self._links: dict[Cluster, Link] = {}
+        self._pid = os.getpid()
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """Is made at its first use: gevent may replace locks only after this module is imported."""
+        return self._locks.setdefault(self._pid, threading.Lock())
+
+    def take(self, cluster: Cluster) -> Link:
+        """Returns a share in the link to a cluster, which is started if there is none."""
+        if self._pid != os.getpid():  # the parent's stay there, and perhaps a locked lock
+            self.__init__()  # type: ignore[misc]
+        with self._lock:
+            link = self._links.get(cluster)
+            if link is None or not link.is_open:
+                link = Link(cluster)
+                link.start()
+                self._links[cluster] = link
+            link.shares += 1
+            return link
+
+    def give_back(self, link: Link) -> None:
+        """Gives a share back; the last one closes the link."""
+        if self._pid != os.getpid():
+            return
+        with self._lock:
+            link.shares -= 1
+            if link.shares:
+                return
+            if self._links.get(link.cluster) is link:
+                del self._links[link.cluster]
+        link.close()
+
+    def close(self) -> None:
+        """Closes what nobody has closed, when the interpreter ends."""
+        if self._pid != os.getpid():
+            return
+        for link in list(self._links.values()):
+            try:
+                link.close()
+            except DLedgerError as error:
+                logger.debug("not closed in order link=%s error=%s", link, error)
+
+
+LINKS: Final = Links()
+atexit.register(LINKS.close)

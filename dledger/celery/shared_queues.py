@@ -1,0 +1,198 @@
+"""Queues that workers share, as one channel sees them.
+
+What is asked of a queue beside its messages: how long it is, to empty it, to remove it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from dledger.celery.cluster_client import Link
+from dledger.celery.fetcher import Feeder, GroupReader
+from dledger.celery.naming import Binding, Place
+from dledger.celery.payload import has_expired, is_early, published, to_message, to_payload
+from dledger.celery.prefetch import Arrived, Supply
+from dledger.client.admin.client import AsyncAdmin
+from dledger.client.consumer.lease_renewal import Ending, Held
+from dledger.codes import ResponseCode
+from dledger.errors import BrokerResponseError, DLedgerError, RouteNotFoundError
+from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
+
+logger = logging.getLogger(__name__)
+
+CLOSE_S: Final = 10.0
+
+# Gets a payload and what holds it, on kombu's thread.
+Reader = Callable[[dict[str, Any], Held], None]
+
+
+class SharedQueue:
+    """One of them. Methods are called on kombu's thread unless they say otherwise."""
+
+    def __init__(
+        self,
+        link: Link,
+        group: str,
+        bindings: Mapping[str, list[Binding]],
+        supply: Supply,
+    ) -> None:
+        self._link = link
+        self._topic = group  # the queue's own topic has the name of its group
+        self._bindings = [binding for found in bindings.values() for binding in found]
+        self._supply = supply
+        self._reader: Reader | None = None
+        self._group_reader = GroupReader(link, group, bindings)
+        self._feeder = Feeder(
+            self._group_reader,
+            supply.turns,
+            supply.holds,
+            lease_s=supply.lease_s,
+            deliver=self._arrived,
+            failed=supply.failed,
+        )
+        link.run(self._feeder.open())
+
+    def consume(self, reader: Reader) -> None:
+        """Has messages handed to a reader from now on."""
+        self._reader = reader
+        self._link.call_soon(self._feeder.begin)
+
+    def cancel(self) -> None:
+        """Takes nothing more, and gives back what nobody has got yet."""
+        self._reader = None
+        self._link.run(self._feeder.stop())
+        self._supply.withdraw(self)
+
+    def get(self) -> tuple[dict[str, Any], Held] | None:
+        """Returns the next message, if there is one."""
+        return self._link.run(self._get())
+
+    async def _get(self) -> tuple[dict[str, Any], Held] | None:
+        self._supply.tell()
+        await self._supply.holds.settle()  # what was given back just now counts
+        while True:
+            found = await self._group_reader.take(1, self._supply.lease_s)
+            if not found:
+                return None
+            held = self._supply.holds.add(self._group_reader.consumer, found[0])
+            payload = None if held is None else self._open(held)
+            if held is not None and payload is not None:
+                return payload, held
+
+    def _arrived(self, found: list[Held]) -> None:
+        """Takes messages in. Loop only."""
+        opened = ((self._open(held), held) for held in found)
+        self._supply.put(
+            [Arrived(self, payload, held) for payload, held in opened if payload is not None]
+        )
+
+    def _open(self, held: Held) -> dict[str, Any] | None:
+        """Returns what kombu understands, unless it is not for the queue. Loop only."""
+        message = held.message
+        try:
+            payload = to_payload(message)
+        except ValueError as error:
+            text = "malformed message moved to the dead-letter queue: topic=%s id=%s error=%s"
+            logger.error(text, message.topic, message.message_id, error)
+            self._supply.holds.end(held, Ending.DEAD)
+            return None
+        if has_expired(payload, message) or not self._wants(message.topic, payload):
+            self._supply.holds.end(held, Ending.DONE)
+            return None
+        if is_early(payload):
+            self._link.spawn(self._send_on(held, payload), "task that waits on")
+            return None
+        return payload
+
+    async def _send_on(self, held: Held, payload: dict[str, Any]) -> None:
+        """Has a task wait on that is due later than a broker lets one wait."""
+        topic = held.message.topic
+        message, deliver_at = to_message(payload, Place(topic, held.message.tags))
+        try:
+            await self._link.send(message, deliver_at)
+        except DLedgerError as error:
+            logger.warning("task comes too early, once more: id=%s error=%s", message.keys, error)
+            self._supply.holds.end(held, Ending.AGAIN)
+        else:
+            self._supply.holds.end(held, Ending.DONE)
+
+    def _wants(self, topic: str, payload: dict[str, Any]) -> bool:
+        if topic == self._topic:
+            return True  # no other queue is responsible for it
+        how = published(payload)
+        return any(
+            binding.place.topic == topic and binding.wants(*how) for binding in self._bindings
+        )
+
+    def hand_over(self, payload: dict[str, Any], held: Held) -> None:
+        """Hands a message to the reader."""
+        if self._reader is None:
+            self._supply.end(held, Ending.AGAIN)
+        else:
+            self._reader(payload, held)
+
+    async def close(self) -> None:
+        """Leaves the group. Loop only."""
+        await self._feeder.close()
+
+
+async def size(link: Link, group: str, topics: list[str]) -> int:
+    """Returns how many messages a group has before it, also those that workers have now."""
+    return sum([await _size(link.admin, group, topic) for topic in topics])
+
+
+async def _size(admin: AsyncAdmin, group: str, topic: str) -> int:
+    try:
+        bounds = await admin.bounds(topic)
+    except RouteNotFoundError:
+        return 0
+    count = 0
+    for found in bounds:
+        committed = await _committed(admin, group, found.queue)
+        count += max(0, found.offset_max - max(found.offset_min, committed or 0))
+    return count
+
+
+async def _committed(admin: AsyncAdmin, group: str, queue: MessageQueue) -> int | None:
+    try:
+        return await admin.committed(group, queue)
+    except BrokerResponseError as error:
+        if error.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
+            return None
+        raise
+
+
+async def purge(link: Link, group: str, topics: list[str]) -> int:
+    """Has a group skip what is there; returns how much that was."""
+    count = await size(link, group, topics)
+    if count:
+        await _ensure_group(link, group)
+        for topic in topics:
+            await link.admin.reset_offsets(group, topic, ConsumeFrom.LATEST)
+    return count
+
+
+async def begin(link: Link, group: str, topic: str) -> None:
+    """Has a group begin at the end of an exchange, if its queue was not bound to it before."""
+    await link.ensure_topic(topic, is_exchange=True)
+    await _ensure_group(link, group)
+    for queue in await link.admin.queues(topic):
+        if await link.admin.committed(group, queue) is None:
+            await link.admin.set_committed(group, queue, await link.admin.offset_max(queue))
+
+
+async def delete(link: Link, group: str) -> None:
+    """Removes a queue: its topic with all messages, and its group."""
+    link.forget(group)
+    await link.admin.delete_topic(group)
+    await link.admin.delete_group(group)
+
+
+async def _ensure_group(link: Link, group: str) -> None:
+    name = f"{group} group"
+    if not link.knows(name):
+        if group not in {config.name for config in await link.admin.groups()}:
+            await link.admin.create_group(GroupConfig(name=group))
+        link.note(name)

@@ -1,0 +1,233 @@
+"""Gathers acknowledgements: those that come while requests are under way go together in one.
+
+A worker acknowledges each message by itself, and a request costs more than what it says. Who
+acknowledges one message at a time waits no longer than without this. Who is patient lets the broker
+gather as well; nobody waits for those requests, so there may be more of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from dledger.client.cluster.session import ClientSession
+from dledger.client.tasks import TaskSet
+from dledger.codes import EXT_PATIENCE_MS, RequestCode, ResponseCode
+from dledger.errors import BrokerResponseError, ClientClosedError, DLedgerError, ReceiptHandleError
+from dledger.message import NORMAL_MARK, ReceiptHandle
+from dledger.remoting.bodies.pop import BatchAckEntry, encode_batch_ack
+from dledger.remoting.commands import Command
+from dledger.remoting.pop_headers import AckMessageHeader, ChangeInvisibleTimeHeader
+from dledger.runtime.lifecycle import start_task
+
+BATCH_MAX: Final = 512
+SPAN_MAX: Final = 1024  # offsets of messages that were popped together
+UNDER_WAY_MAX: Final = 2
+PATIENT_MAX: Final = 16
+_BUSY: Final = (ResponseCode.SYSTEM_BUSY, ResponseCode.FLOW_CONTROL)
+
+
+class _Ack(NamedTuple):
+    handle: ReceiptHandle
+    topic: str
+    done: asyncio.Future[None]
+    patience_ms: int
+
+
+class AckBatches:
+    """Acknowledges for one consumer group."""
+
+    def __init__(self, session: ClientSession, group: str) -> None:
+        self._session = session
+        self._group = group
+        self._waiting: dict[str, list[_Ack]] = {}  # by broker group
+        self._under_way: Counter[tuple[str, bool]] = Counter()  # the patient ones apart
+        self._alone: set[str] = set()  # brokers that take them one by one only
+        self._tasks = TaskSet()
+
+    async def ack(self, handle: ReceiptHandle, topic: str) -> None:
+        """Acknowledges a message; errors as `AsyncSimpleConsumer.ack`.
+
+        Concurrency: cancelling it ends the waiting, not the acknowledgement.
+        """
+        if self._may_share(handle):
+            await self._add(handle, topic)
+        else:
+            await self._ack_one(handle, topic)
+
+    async def ack_all(
+        self, messages: Sequence[tuple[ReceiptHandle, str]], patience_s: float = 0.0
+    ) -> list[DLedgerError | None]:
+        """Acknowledges messages, of which each has a handle and a topic.
+
+        Args:
+            messages: Handles with topics.
+            patience_s: For how long the broker may keep them, to commit them with others.
+
+        Returns:
+            For each the error that `ack` would raise, or None.
+        """
+        results: list[asyncio.Future[None]] = [
+            self._add(handle, topic, round(patience_s * 1000))
+            if self._may_share(handle)
+            else start_task(self._ack_one(handle, topic))
+            for handle, topic in messages
+        ]
+        try:
+            return [await _error_of(result) for result in results]
+        finally:
+            for result in results:
+                result.cancel()  # nobody waits any more; does nothing to those that are done
+
+    def _may_share(self, handle: ReceiptHandle) -> bool:
+        """Whether an acknowledgement may go with others."""
+        is_usual = handle.retry_mark == NORMAL_MARK and 0 <= handle.offset - handle.start < SPAN_MAX
+        return is_usual and handle.broker_name not in self._alone
+
+    def _add(self, handle: ReceiptHandle, topic: str, patience_ms: int = 0) -> asyncio.Future[None]:
+        """Has an acknowledgement leave soon; returns what tells how it went."""
+        name = handle.broker_name
+        loop = asyncio.get_running_loop()
+        ack = _Ack(handle, topic, loop.create_future(), patience_ms)
+        waiting = self._waiting.get(name)
+        if waiting is not None:
+            waiting.append(ack)
+        else:
+            self._waiting[name] = [ack]
+            loop.call_soon(self._send, name)  # what is acknowledged in this turn goes along
+        return ack.done
+
+    def _send(self, name: str) -> None:
+        """Sends what waits for a broker group, unless enough is under way: then that calls us."""
+        waiting = self._waiting.get(name)
+        if waiting is None:
+            return
+        patience_ms = min([ack.patience_ms for ack in waiting])
+        kind = name, patience_ms > 0
+        if self._under_way[kind] >= (PATIENT_MAX if patience_ms else UNDER_WAY_MAX):
+            return
+        batch, rest = waiting[:BATCH_MAX], waiting[BATCH_MAX:]
+        if rest:
+            self._waiting[name] = rest
+        else:
+            del self._waiting[name]
+        self._under_way[kind] += 1
+        self._tasks.spawn(self._settle(name, batch, patience_ms), f"acknowledge {len(batch)}")
+
+    async def _settle(self, name: str, batch: list[_Ack], patience_ms: int) -> None:
+        try:
+            if len(batch) == 1 or not await self._ack_together(name, batch, patience_ms):
+                await asyncio.gather(*(self._settle_one(ack) for ack in batch))
+        except DLedgerError as error:
+            for ack in batch:
+                _fail(ack, error)
+        finally:
+            for ack in batch:  # the loop ends
+                _fail(ack, ClientClosedError("the client was closed meanwhile", definite=False))
+            self._under_way[name, patience_ms > 0] -= 1
+            self._send(name)
+
+    async def _settle_one(self, ack: _Ack) -> None:
+        try:
+            await self._ack_one(ack.handle, ack.topic)
+        except DLedgerError as error:
+            _fail(ack, error)
+        else:
+            _succeed(ack)
+
+    async def _ack_together(self, name: str, batch: list[_Ack], patience_ms: int) -> bool:
+        """Acknowledges all; `False`: the broker refused some, and did not say which."""
+        try:
+            await self._session.call_leader(
+                name,
+                RequestCode.BATCH_ACK_MESSAGE,
+                {EXT_PATIENCE_MS: str(patience_ms)} if patience_ms else None,
+                body=encode_batch_ack(name, _entries(self._group, batch)),
+            )
+        except BrokerResponseError as error:
+            if error.code in _BUSY:
+                raise  # more requests would not help
+            if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                self._alone.add(name)
+            return False
+        for ack in batch:
+            _succeed(ack)
+        return True
+
+    async def _ack_one(self, handle: ReceiptHandle, topic: str) -> None:
+        header = AckMessageHeader(
+            consumer_group=self._group,
+            topic=topic,
+            queue_id=handle.queue_id,
+            handle=handle.encode(),
+            queue_offset=handle.offset,
+        )
+        await settle(self._session, handle, RequestCode.ACK_MESSAGE, header)
+
+
+async def settle(
+    session: ClientSession,
+    handle: ReceiptHandle,
+    code: RequestCode,
+    header: AckMessageHeader | ChangeInvisibleTimeHeader,
+) -> Command:
+    """Asks who gave a message out for a change of it.
+
+    Raises:
+        ReceiptHandleError: The handle is stale. Not `definite` if it is so since an earlier attempt
+            that was not answered in time.
+        DLedgerError: As `ClientSession.call_leader`.
+    """
+    try:
+        return await session.call_leader(handle.broker_name, code, header)
+    except BrokerResponseError as error:
+        if error.code == ResponseCode.NO_MESSAGE:
+            stale = ReceiptHandleError(str(error))
+            stale.definite = error.definite  # type: ignore[misc]
+            raise stale from error
+        raise
+
+
+def _entries(group: str, batch: list[_Ack]) -> list[BatchAckEntry]:
+    """Returns one entry for all that was popped from a queue together."""
+    bits: dict[tuple[str, int, int, int, int], int] = {}
+    for handle, topic, *_ in batch:
+        key = (topic, handle.queue_id, handle.start, handle.pop_ms, handle.revive_queue)
+        bits[key] = bits.get(key, 0) | 1 << (handle.offset - handle.start)
+    return [
+        BatchAckEntry(
+            group=group,
+            topic=topic,
+            start=start,
+            queue_id=queue_id,
+            revive_queue=revive_queue,
+            pop_ms=pop_ms,
+            bits=base64.b64encode(_bytes(found)).decode(),
+        )
+        for (topic, queue_id, start, pop_ms, revive_queue), found in bits.items()
+    ]
+
+
+def _bytes(bits: int) -> bytes:
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+async def _error_of(result: asyncio.Future[None]) -> DLedgerError | None:
+    try:
+        await result
+    except DLedgerError as error:
+        return error
+    return None
+
+
+def _succeed(ack: _Ack) -> None:
+    if not ack.done.done():
+        ack.done.set_result(None)
+
+
+def _fail(ack: _Ack, error: DLedgerError) -> None:
+    if not ack.done.done():
+        ack.done.set_exception(error)

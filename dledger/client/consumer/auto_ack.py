@@ -1,0 +1,283 @@
+"""Automatic acknowledgement of messages that a push consumer delivers without a handler.
+
+A message is acknowledged only on positive evidence that it was processed. Each thread or task
+tracks its unacknowledged messages in one of three states:
+
+=========  ===========================  ====================================================
+State      The message came from        Acknowledged by
+=========  ===========================  ====================================================
+active     an iterator that is alive    the next request to that iterator, or `commit()`
+completed  `poll()`, or a loop that     the owner's next request for a message, `commit()`,
+           ended with `break`           or leaving `with` without an exception
+in doubt   an iterator that ended for   `commit()`
+           an unknown reason
+=========  ===========================  ====================================================
+
+Any other message is redelivered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Coroutine
+from typing import Any
+
+from dledger.client.consumer.delivery_queue import Deliveries, Delivery
+from dledger.client.consumer.handler_runner import Hooked
+from dledger.client.consumer.loop_exit import LoopExit, LoopSite, loop_exit, loop_site
+from dledger.message import ReceivedMessage
+
+
+class Unacked:
+    """The unacknowledged messages of one thread or task."""
+
+    __slots__ = ("_active", "_completed", "_deliveries", "_in_doubt", "owner_exited")
+
+    def __init__(self, deliveries: Deliveries) -> None:
+        self._deliveries = deliveries
+        self._active: dict[Delivery, None] = {}  # an ordered set
+        self._completed: list[Delivery] = []
+        self._in_doubt: list[Delivery] = []
+        self.owner_exited = False
+
+    def __del__(self) -> None:
+        """Requeue the remaining messages of a thread that has exited."""
+        self.requeue_all()
+
+    def add_polled(self, delivery: Delivery) -> None:
+        """Track a message returned by `poll`."""
+        self._completed.append(delivery)
+        if self.owner_exited:
+            self.requeue_all()
+
+    def add_active(self, delivery: Delivery) -> None:
+        """Track the current message of an iterator."""
+        self._active[delivery] = None
+
+    def ack_active(self, delivery: Delivery) -> None:
+        """Acknowledge the message of an iterator that was asked for the next one."""
+        self._active.pop(delivery, None)
+        self._deliveries.finish(delivery)
+
+    def end_iteration(self, delivery: Delivery, reason: LoopExit) -> None:
+        """Take over the current message of an iterator that has ended."""
+        if delivery not in self._active:
+            return
+        del self._active[delivery]
+        if reason is LoopExit.ERROR:
+            if _is_cancelled():
+                self._deliveries.give_back(delivery)
+            else:
+                self._deliveries.fail_silently(delivery)
+        elif self.owner_exited:
+            self._deliveries.abandon(delivery)
+        elif reason is LoopExit.BREAK:
+            self._completed.append(delivery)
+        else:
+            self._in_doubt.append(delivery)
+
+    def on_next_request(self) -> None:
+        """Acknowledge the completed messages and redeliver those in doubt."""
+        while self._completed:
+            self._deliveries.finish(self._completed.pop(0))
+        while self._in_doubt:
+            self._deliveries.abandon(self._in_doubt.pop(0))
+
+    def on_commit(self) -> None:
+        """Acknowledge all messages."""
+        for delivery in self._take_all():
+            self._deliveries.finish(delivery)
+
+    def on_consumer_exit(self) -> None:
+        """Acknowledge the completed messages; the owner leaves `with` without an exception."""
+        # A live iterator is no evidence: an exception may have ended a loop over a saved one.
+        self._in_doubt.extend(self._active)
+        self._active.clear()
+        self.on_next_request()
+
+    def on_task_return(self, shared: Unacked) -> None:
+        """Move the completed messages to `shared` and redeliver those in doubt.
+
+        Active messages stay here, since another task may still advance their iterators.
+        """
+        shared._completed.extend(self._completed)
+        self._completed.clear()
+        self.on_next_request()
+
+    def requeue_all(self) -> None:
+        """Make all messages available again at once, in their original order."""
+        for delivery in reversed(self._take_all()):
+            self._deliveries.give_back(delivery)
+
+    def _take_all(self) -> list[Delivery]:
+        deliveries = [*self._active, *self._in_doubt, *self._completed]
+        self._active.clear()
+        self._in_doubt.clear()
+        self._completed.clear()
+        return deliveries
+
+
+class ThreadAcks(threading.local):
+    """Thread-local storage for the unacknowledged messages of a blocking consumer."""
+
+    def __init__(self, deliveries: Deliveries) -> None:
+        super().__init__()
+        self.unacked = Unacked(deliveries)
+
+
+class TaskAcks:
+    """The unacknowledged messages of an asyncio consumer, by task. Not thread-safe.
+
+    A task that returns may have passed its last message to its caller, as `asyncio.wait_for` does.
+    Its completed messages therefore move to a shared set, which any task can acknowledge.
+    """
+
+    def __init__(self, deliveries: Deliveries, hooked: Hooked) -> None:
+        self.deliveries = deliveries
+        self.hooked = hooked if hooked else None
+        self._by_task: dict[asyncio.Task[object], Unacked] = {}
+        self._shared = Unacked(deliveries)
+
+    def on_next_request(self, unacked: Unacked | None = None) -> Unacked:
+        """Record that the running task requests a message, and return its `Unacked`.
+
+        Args:
+            unacked: The task's `Unacked`, if the caller has it. This saves a lookup.
+        """
+        unacked = unacked or self._of_current_task()
+        if unacked._completed or unacked._in_doubt:
+            unacked.on_next_request()
+        if self._shared._completed:
+            self._shared.on_next_request()
+        return unacked
+
+    def poll(self, timeout_s: float | None) -> Coroutine[Any, Any, ReceivedMessage | None]:
+        """Wait for a message; the result is `None` after the timeout.
+
+        This is a plain function so that the message belongs to the calling task even if another
+        task awaits the result.
+        """
+        return self._poll(self.on_next_request(), timeout_s)
+
+    async def take(self, timeout_s: float | None) -> Delivery | None:
+        """Wait for a message that passes the consumer's hooks."""
+        deliveries, hooked = self.deliveries, self.hooked
+        while delivery := deliveries.take_nowait() or await deliveries.take(timeout_s):
+            if hooked is None or hooked.hand_over(delivery):
+                return delivery
+        return None
+
+    def on_commit(self) -> None:
+        """Acknowledge all messages of the running task."""
+        self._existing().on_commit()
+        self._shared.on_next_request()
+
+    def on_consumer_exit(self) -> None:
+        """Acknowledge the completed messages of the task that leaves `async with`."""
+        self._existing().on_consumer_exit()
+        self._shared.on_next_request()
+
+    def close(self) -> None:
+        """Remove the task callbacks, through which a long-lived task would keep this alive."""
+        for task in self._by_task:
+            task.remove_done_callback(self._on_task_done)
+        self._by_task.clear()
+
+    async def _poll(self, unacked: Unacked, timeout_s: float | None) -> ReceivedMessage | None:
+        delivery = await self.take(timeout_s)
+        if delivery is None:
+            return None
+        unacked.add_polled(delivery)
+        return delivery.message
+
+    def _existing(self) -> Unacked:
+        """Return the running task's messages without registering it; `close` may have run."""
+        task = asyncio.current_task()
+        return self._shared if task is None else self._by_task.get(task, self._shared)
+
+    def _of_current_task(self) -> Unacked:
+        task = asyncio.current_task()
+        if task is None:
+            return self._shared
+        unacked = self._by_task.get(task)
+        if unacked is None:
+            unacked = self._by_task[task] = Unacked(self.deliveries)
+            task.add_done_callback(self._on_task_done)
+        return unacked
+
+    def _on_task_done(self, task: asyncio.Task[object]) -> None:
+        unacked = self._by_task.pop(task)
+        unacked.owner_exited = True
+        # Calling `exception()` would suppress asyncio's "exception was never retrieved" report.
+        if task.cancelled() or getattr(task, "_exception", True) is not None:
+            unacked.requeue_all()
+        else:
+            unacked.on_task_return(self._shared)
+
+
+class MessageIterator:
+    """Base class of the consumers' iterators; tracks the message that was returned last."""
+
+    def __init__(self, site: LoopSite = ()) -> None:
+        self._site = site
+        self._unacked: Unacked | None = None
+        self._current: Delivery | None = None
+
+    def __del__(self) -> None:
+        """Decide the outcome of the current message from the way the loop ended."""
+        if self._current is not None:
+            self._end(loop_exit(self._site, sys._getframe().f_back))
+
+    def _ack_current(self) -> None:
+        if self._current is not None and self._unacked is not None:
+            current, self._current = self._current, None
+            self._unacked.ack_active(current)
+
+    def _set_current(self, unacked: Unacked, delivery: Delivery) -> None:
+        self._unacked, self._current = unacked, delivery
+        unacked.add_active(delivery)
+
+    def _end(self, reason: LoopExit) -> None:
+        if self._current is not None and self._unacked is not None:
+            self._unacked.end_iteration(self._current, reason)
+            self._current = None
+
+
+class AsyncMessageIterator(MessageIterator):
+    """The iterator of `AsyncPushConsumer`."""
+
+    def __init__(self, acks: TaskAcks, idle_timeout_s: float | None, site: LoopSite = ()) -> None:
+        super().__init__(site)
+        self._acks = acks
+        self._idle_timeout_s = idle_timeout_s
+
+    def __aiter__(self) -> AsyncMessageIterator:
+        """Return a new iterator, which only the loop references and releases when it ends."""
+        self._end(LoopExit.BREAK)  # the loop continues where `anext` stopped
+        return AsyncMessageIterator(self._acks, self._idle_timeout_s, loop_site(sys._getframe(1)))
+
+    def __anext__(self) -> Coroutine[Any, Any, ReceivedMessage]:
+        """Acknowledge the previous message and wait for the next; see `TaskAcks.poll`."""
+        self._ack_current()
+        # An `async for` statement stays in one task, but `anext` may be called from any.
+        return self._next(self._acks.on_next_request(self._unacked if self._site else None))
+
+    async def _next(self, unacked: Unacked) -> ReceivedMessage:
+        acks = self._acks
+        delivery = acks.deliveries.take_nowait() if acks.hooked is None else None
+        delivery = delivery or await acks.take(self._idle_timeout_s)
+        if delivery is None:
+            raise StopAsyncIteration
+        self._set_current(unacked, delivery)
+        return delivery.message
+
+
+def _is_cancelled() -> bool:
+    """Return whether a task is running and is being cancelled."""
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:
+        return False
+    return task is not None and task.cancelling() > 0

@@ -1,0 +1,275 @@
+"""Reads a consumer group's share of its topics: rebalance, pull loops, commits.
+
+The reader is the part of a push consumer below the forms of delivery. It runs on one loop; what
+it has read is handed out by its `deliveries`, to any thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+
+from dledger.client.cluster.heartbeats import Member
+from dledger.client.cluster.session import ClientSession
+from dledger.client.config import PushConsumerConfig
+from dledger.client.consumer.assigned_queues import HeldQueues
+from dledger.client.consumer.broker_requests import MemberAnswers, MemberView
+from dledger.client.consumer.delivery_queue import Deliveries, Delivery
+from dledger.client.consumer.filters import Subscription, subscribe
+from dledger.client.consumer.initial_offsets import Beginnings
+from dledger.client.consumer.local_offsets import open_local_offsets
+from dledger.client.consumer.manual_ack import AcknowledgedDeliveries
+from dledger.client.consumer.ordering import LockKeeper, OrderedLine, QueueLocks
+from dledger.client.consumer.process_queue import ProcessQueue
+from dledger.client.consumer.rebalance import Rebalance
+from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
+from dledger.client.consumer.subscription_check import (
+    check_agreement,
+    check_subscription,
+    check_welcome,
+    look_for,
+    wire,
+)
+from dledger.client.tasks import TaskSet
+from dledger.client.tracing import Tracer
+from dledger.codes import RETRY_PREFIX, RequestCode
+from dledger.errors import DLedgerError, NotPermittedError
+from dledger.model import ConsumeFrom, MessageModel, MessageQueue
+from dledger.remoting.bodies import ConsumerData, decode_offset_table
+from dledger.remoting.client import ClientConnection
+from dledger.remoting.commands import Command
+
+logger = logging.getLogger(__name__)
+
+_CLOSE_DRAIN_S = 5.0
+
+
+class GroupReader:
+    """One member of a consumer group."""
+
+    def __init__(
+        self,
+        session: ClientSession,
+        group: str,
+        subscriptions: Mapping[str, Subscription],
+        consume_from: ConsumeFrom,
+        config: PushConsumerConfig,
+        message_model: MessageModel = MessageModel.CLUSTERING,
+        *,
+        ordered: bool = False,
+        manual_ack: bool = False,
+    ) -> None:
+        self.group = group
+        self._session = session
+        self._subscriptions = dict(subscriptions)
+        self._message_model = message_model
+        self._retry_topic = ""
+        self._broker_redelivery: BrokerRedelivery | None = None
+        if message_model is MessageModel.CLUSTERING and config.failed_messages == "broker":
+            if not ordered:  # what is retried elsewhere would lose its place
+                self._retry_topic = RETRY_PREFIX + group
+                version = max(entry.version for entry in subscriptions.values())
+                self._subscriptions[self._retry_topic] = subscribe(self._retry_topic, "*", version)
+            self._broker_redelivery = BrokerRedelivery(
+                session,
+                group,
+                reconsume_max=config.reconsume_max,
+                timeout_s=config.session.operation_timeout_s,
+                ordered=ordered,
+            )
+        self._consume_from = consume_from
+        self._beginnings = Beginnings(session, group, consume_from, config.consume_timestamp_ms)
+        self._config = config
+        self._tracer = Tracer(session, group) if config.trace else None
+        self._tasks = TaskSet()
+        self._member: Member | None = None
+        self._locks: QueueLocks | None = None
+        self._line: OrderedLine[Delivery] | None = None
+        if ordered:
+            self._locks = _queue_locks(session, group, config)
+            self._line = OrderedLine(self._locks.is_held)
+        self._unbalanced = asyncio.Event()
+        make = AcknowledgedDeliveries if manual_ack else Deliveries
+        self.deliveries = make(
+            line=self._line,
+            lost=self._lost,
+            check_resets=self._check_resets,
+            wall_ms=session.wall_ms,
+            local=LocalRedelivery(config.redelivery_min_s, config.redelivery_max_s),
+            broker=self._broker_redelivery,
+            tracer=self._tracer,
+        )
+        self._queues = HeldQueues(
+            session,
+            group,
+            self._subscriptions,
+            self._beginnings,
+            config,
+            self.deliveries,
+            retry_topic=self._retry_topic,
+            locks=self._locks,
+            line=self._line,
+            changed=self._unbalanced.set,
+        )
+        self._rebalance = Rebalance(
+            session,
+            group,
+            self._subscriptions,
+            config,
+            message_model,
+            self._queues,
+            retry_topic=self._retry_topic,
+            unbalanced=self._unbalanced,
+        )
+
+    def __repr__(self) -> str:
+        return f"<GroupReader {self.group} queues={len(self._queues.windows)} {self.deliveries!r}>"
+
+    # --- life ---------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Joins the group and begins to read. Needs no broker to be up yet.
+
+        Raises:
+            BrokerResponseError: A broker refuses a condition in SQL, or other members of the group
+                filter a topic in another way.
+            NotAdmittedError, NotPermittedError: A broker does not let the client in, or its user
+                lacks a right.
+            ConfigError: The file for the offsets of a broadcasting consumer cannot be used.
+        """
+        self._beginnings.started()
+        self.deliveries.start()
+        if self._message_model is MessageModel.BROADCASTING:
+            self._queues.offsets = open_local_offsets(self._session, self.group, self._config)
+        for topic, subscription in self._subscriptions.items():
+            await look_for(self._session, topic)
+            await check_subscription(self._session, self.group, subscription)
+        data = ConsumerData(
+            group=self.group,
+            consume_type="CONSUME_PASSIVELY",
+            message_model=self._message_model.value,
+            consume_from=self._consume_from.value,
+            subscriptions=[wire(entry) for entry in self._subscriptions.values()],
+        )
+        self._member = self._session.join(data, list(self._subscriptions), self._unbalanced.set)
+        self._session.on_route_change(self._rebalance.route_changed)
+        self._session.request_handlers[RequestCode.RESET_CONSUMER_CLIENT_OFFSET] = self._moved
+        self._answer_admins(data)
+        await self._session.heartbeat_now()
+        is_shared = self._message_model is MessageModel.CLUSTERING
+        check = check_agreement if is_shared else check_welcome
+        await check(self._session, self.group, self._subscriptions.values())
+        topics = [topic for topic in self._subscriptions if topic != self._retry_topic]
+        await self._beginnings.note(self._queues.offsets, topics)
+        if self._tracer is not None:
+            self._tracer.start()
+        self._tasks.spawn(self._rebalance.run(), f"rebalance {self.group}")
+        self._tasks.spawn(self._queues.commit_forever(), f"commit {self.group}")
+        if self._locks is not None:
+            keeper = LockKeeper(
+                self._locks,
+                lambda: list(self._queues.windows.values()),
+                self._queues.forget,
+                renew_s=self._config.lock_renew_s,
+            )
+            self._tasks.spawn(keeper.run(), f"locks {self.group}")
+
+    def _answer_admins(self, data: ConsumerData) -> None:
+        view = MemberView(
+            group=self.group,
+            ordered=self._line is not None,
+            started_ms=self._session.wall_ms(),
+            subscriptions=data.subscriptions,
+            windows=self._current_windows,
+            hand_over=self.deliveries.offer_first if self._line is None else None,
+        )
+        MemberAnswers(self._session, view).register()
+
+    def _current_windows(self) -> Mapping[MessageQueue, ProcessQueue]:
+        self.deliveries.apply_finished()
+        return self._queues.windows
+
+    def abandon(self) -> None:
+        """Lets go of the file for offsets, after a start that failed."""
+        self._queues.offsets.close()
+
+    async def close(self, *, is_idle: bool = True) -> None:
+        """Stops reading and commits what is finished. The membership ends with the session.
+
+        Args:
+            is_idle: No handler runs any more: locks on queues with a message in hand can be given
+                back too.
+        """
+        self.deliveries.close()
+        tasks = self._tasks.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)  # they may yet take a queue over
+        await self._queues.stop_reading()
+        if self._broker_redelivery is not None:
+            await self._broker_redelivery.drain(_CLOSE_DRAIN_S)
+        await self._queues.close(is_idle=is_idle)
+        if self._tracer is not None:
+            await self._tracer.close()
+
+    # --- queues and offsets -------------------------------------------------------------------
+
+    @property
+    def assignment(self) -> list[MessageQueue]:
+        """The queues this member holds now, sorted; without those of the group's retry topic."""
+        return sorted(queue for queue in self._queues.windows if queue.topic != self._retry_topic)
+
+    @property
+    def refusal(self) -> NotPermittedError | None:
+        """Why nothing is read, if this member's user has lost a right since it began."""
+        return self._session.refusals.last
+
+    @property
+    def hindrance(self) -> DLedgerError | None:
+        """What keeps this member from taking its queues, as far as it is known."""
+        return self._rebalance.hindrance
+
+    def allow(self, messages_max: int) -> None:
+        """Reads at least so many messages of each queue ahead, if there are as many. Any thread."""
+        self._queues.allow(messages_max)
+
+    async def wait_assigned(self, timeout_s: float) -> bool:
+        """Waits for the first share-out; `False` after the timeout."""
+        return await self._rebalance.wait_balanced(timeout_s)
+
+    async def commit(self, *, timeout_s: float | None = None) -> None:
+        """Commits what is finished in all queues held.
+
+        Raises:
+            BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError: A
+                queue's offset could not be committed; the others were tried all the same.
+        """
+        await self._queues.commit(timeout_s=timeout_s)
+
+    # --- inside -------------------------------------------------------------------------------
+
+    def _lost(self, window: ProcessQueue) -> None:
+        self._queues.forget(window)
+
+    def _check_resets(self, done: Callable[[], None]) -> None:
+        async def check() -> None:
+            try:
+                await self._queues.follow_resets()
+            finally:
+                done()
+
+        self._tasks.spawn(check(), f"check resets {self.group}")
+
+    def _moved(self, _connection: ClientConnection, command: Command) -> None:
+        """A broker says, unasked, where the group is to go on."""
+        if command.ext.get("group") != self.group:
+            return
+        for queue, offset in decode_offset_table(command.body).items():
+            window = self._queues.windows.get(queue)
+            if window is not None:
+                self._tasks.spawn(self._queues.restart_at(window, offset), f"move {self.group}")
+
+
+def _queue_locks(session: ClientSession, group: str, config: PushConsumerConfig) -> QueueLocks:
+    return QueueLocks(
+        session, group, valid_s=config.lock_valid_s, now_s=lambda: session.now_ms() / 1000
+    )

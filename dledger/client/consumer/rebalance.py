@@ -1,0 +1,251 @@
+"""Shares a group's queues out among its members: each comes to the same result by itself."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from dledger.allocation import Change, difference, strategy
+from dledger.client.cluster.session import ClientSession
+from dledger.client.config import PushConsumerConfig
+from dledger.client.consumer.assigned_queues import HeldQueues
+from dledger.client.retry import backoff_s
+from dledger.client.tasks import log_failure, side_by_side
+from dledger.codes import RequestCode
+from dledger.errors import BrokerResponseError, DLedgerError, RouteNotFoundError
+from dledger.model import MessageModel, MessageQueue
+from dledger.remoting.bodies import decode_consumer_ids
+from dledger.remoting.headers import GetConsumerListHeader
+from dledger.runtime.lifecycle import start_task
+
+logger = logging.getLogger(__name__)
+
+_UNBALANCED_S = 1.0
+_RETRY_TOPIC_MIN_S = 0.25
+_HAND_OVER_S = 0.1
+_PATIENCE_S = 1.0  # with a broker group that does not answer while others do
+
+
+class Rebalance:
+    """Has a member hold its share of its topics' queues. One loop."""
+
+    def __init__(
+        self,
+        session: ClientSession,
+        group: str,
+        topics: Iterable[str],
+        config: PushConsumerConfig,
+        message_model: MessageModel,
+        held: HeldQueues,
+        *,
+        retry_topic: str,
+        unbalanced: asyncio.Event,
+    ) -> None:
+        """Does nothing before `run`.
+
+        Args:
+            session: Speaks with nameservers and brokers.
+            group: The consumer group.
+            topics: To share out.
+            config: Strategy and intervals.
+            message_model: If broadcasting, every member holds all queues.
+            held: The queues held, which this gives and takes.
+            retry_topic: The group's, which may come into being late; empty if it reads none.
+            unbalanced: Set whenever the share may have changed.
+        """
+        self._session = session
+        self._group = group
+        self._topics = frozenset(topics)
+        self._config = config
+        self._message_model = message_model
+        self._held = held
+        self._retry_topic = retry_topic
+        self._unbalanced = unbalanced
+        self._balanced_once = asyncio.Event()
+        self._moving: dict[tuple[str, str], asyncio.Task[bool]] = {}  # by topic and broker group
+        self._wanted: dict[str, Sequence[MessageQueue]] = {}
+        self.hindrance: DLedgerError | None = None
+        self._allocate = strategy(
+            config.strategy,
+            virtual_nodes=config.strategy_virtual_nodes,
+            rooms=config.strategy_rooms,
+            configured=config.strategy_queues,
+        )
+
+    async def wait_balanced(self, timeout_s: float) -> bool:
+        """Waits for the first share-out; `False` after the timeout."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._balanced_once.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    def route_changed(self, topic: str) -> None:
+        """Shares out again soon if the topic is one of ours."""
+        if topic in self._topics:
+            self._unbalanced.set()
+
+    async def run(self) -> None:
+        """Shares out at its interval and whenever the share may have changed, until cancelled."""
+        try:
+            await self._run()
+        finally:
+            if self._moving:  # what is given up shall be committed
+                _, late = await asyncio.wait(list(self._moving.values()), timeout=_PATIENCE_S)
+                for task in late:
+                    task.cancel()
+
+    async def _run(self) -> None:
+        retry_misses = 0
+        while True:
+            self._unbalanced.clear()
+            topics = sorted(self._topics)
+            shared = await side_by_side([partial(self._rebalance, topic) for topic in topics])
+            ready = settled = True
+            for topic, result in zip(topics, shared, strict=True):
+                if isinstance(result, DLedgerError):
+                    logger.info("rebalance failed topic=%s error=%s", topic, result)
+                    self.hindrance = result
+                done = result is True
+                if topic == self._retry_topic:
+                    retry_misses = 0 if done else retry_misses + 1
+                else:
+                    ready &= done
+                    settled &= done or self._lacks_only_silent_ones(topic)
+            if settled:
+                self._balanced_once.set()
+            pause = self._config.rebalance_interval_s
+            if ready:
+                self.hindrance = None
+            else:
+                pause = min(pause, _UNBALANCED_S)
+            if ready and retry_misses:
+                # It comes into being with the group, a moment after its first member, or never.
+                pause = min(pause, backoff_s(retry_misses, _RETRY_TOPIC_MIN_S, pause))
+            try:
+                async with asyncio.timeout(pause):
+                    await self._unbalanced.wait()
+            except TimeoutError:
+                pass
+
+    async def _rebalance(self, topic: str) -> bool:
+        """Takes and gives up queues of one topic; returns whether all is as it should be."""
+        try:
+            route = await self._session.route(topic)
+        except RouteNotFoundError:
+            await self._session.meet_groups()  # one of them will create it
+            return False  # asked again soon
+        names = sorted({queue.broker_name for queue in route.subscribe_queues})
+        if not names:
+            self._session.refresh_soon(topic)
+            return False
+        wanted: Sequence[MessageQueue] = route.subscribe_queues
+        members = [self._session.client_id]
+        if self._message_model is MessageModel.CLUSTERING:
+            members = await self._members(topic, names)
+            if self._session.client_id not in members:
+                # The leader does not know us (yet), so no one else reckons with us either.
+                await self._session.heartbeat_now()
+                members = await self._members(topic, names)
+            wanted = self._allocate(route.subscribe_queues, members, self._session.client_id)
+        self._wanted[topic] = wanted
+        held = [queue for queue in self._held.windows if queue.topic == topic]
+        change = difference(held, wanted)
+        if change.revoked or change.added:
+            logger.info(
+                "rebalance group=%s topic=%s members=%d take=%s give_up=%s",
+                self._group,
+                topic,
+                len(members),
+                [tuple(queue[1:]) for queue in change.added],
+                [tuple(queue[1:]) for queue in change.revoked],
+            )
+        is_complete = await self._apply(topic, change, has_others=len(members) > 1)
+        return is_complete and self._session.client_id in members
+
+    async def _apply(self, topic: str, change: Change, *, has_others: bool) -> bool:
+        """Makes a change; returns whether it is complete.
+
+        Each broker group has a task of its own, which is not waited for if the group is silent; it
+        gets no second one meanwhile.
+        """
+        tasks: set[asyncio.Task[bool]] = set()
+        late: set[asyncio.Task[bool]] = set()
+        for name in sorted({queue.broker_name for queue in (*change.revoked, *change.added)}):
+            task = self._moving.get((topic, name))
+            if task is None:
+                revoked = [queue for queue in change.revoked if queue.broker_name == name]
+                added = [queue for queue in change.added if queue.broker_name == name]
+                task = start_task(
+                    self._move(revoked, added, has_others=has_others), f"move {topic} {name}"
+                )
+                self._moving[topic, name] = task
+                task.add_done_callback(partial(self._moved, (topic, name)))
+            (tasks if self._session.has_leader(name) else late).add(task)
+        if tasks:
+            tasks, slow = await asyncio.wait(tasks, timeout=_PATIENCE_S)
+            late |= slow
+        for task in late:
+            task.add_done_callback(lambda _: self._unbalanced.set())
+        return not late and all(task.exception() is None and task.result() for task in tasks)
+
+    async def _move(
+        self, revoked: list[MessageQueue], added: list[MessageQueue], *, has_others: bool
+    ) -> bool:
+        """Gives up and takes queues of one topic in one broker group.
+
+        If the group has other members, one of them may be about to commit what is taken.
+        """
+        await self._held.give_up(revoked)
+        if added and has_others:
+            await asyncio.sleep(_HAND_OVER_S)
+        takeable = await self._held.lockable(added)
+        results = await side_by_side([partial(self._held.take_over, queue) for queue in takeable])
+        for queue, error in zip(takeable, results, strict=True):
+            if error is not None:
+                logger.info("queue not taken yet queue=%s error=%s", queue, error)
+                self.hindrance = error
+        return len(takeable) == len(added) and not any(results)
+
+    def _moved(self, key: tuple[str, str], task: asyncio.Task[bool]) -> None:
+        del self._moving[key]
+        log_failure(task)
+
+    def _lacks_only_silent_ones(self, topic: str) -> bool:
+        """Whether some of the topic's queues are held, and the others are where nobody leads."""
+        wanted = self._wanted.get(topic, ())
+        lacking = [queue for queue in wanted if queue not in self._held.windows]
+        return len(lacking) < len(wanted) and not any(
+            self._session.has_leader(queue.broker_name) for queue in lacking
+        )
+
+    async def _members(self, topic: str, broker_names: Sequence[str]) -> list[str]:
+        """Returns who of the group reads a topic, as the first broker group says that answers.
+
+        Members ask in the same order, those without a leader last, so that all hear the same.
+
+        Raises:
+            DLedgerError: None answers.
+        """
+        names = sorted(broker_names, key=lambda name: not self._session.has_leader(name))
+        for name in names:
+            try:
+                response = await self._session.call_leader(
+                    name,
+                    RequestCode.GET_CONSUMER_LIST_BY_GROUP,
+                    GetConsumerListHeader(consumer_group=self._group, topic=topic),
+                    timeout_s=None if name == names[-1] else _PATIENCE_S,
+                )
+            except BrokerResponseError as error:
+                self._session.refusals.note(error)
+                logger.debug("no members group=%s error=%s", self._group, error)
+                return []
+            except DLedgerError:
+                if name == names[-1]:
+                    raise
+            else:
+                return decode_consumer_ids(response.body)
+        return []

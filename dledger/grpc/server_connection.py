@@ -1,0 +1,608 @@
+"""The server's end of an HTTP/2 connection, and the calls on it.
+
+What the header fields of a call say, and who comes to the wrong port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import struct
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from dledger.errors import InvariantError
+from dledger.grpc import calls
+from dledger.grpc.calls import GrpcError, GrpcStatus
+from dledger.grpc.connection import (
+    CONNECTION_WINDOW,
+    HEADER_BYTES_MAX,
+    STREAM_WINDOW,
+    Connection,
+    Stream,
+)
+from dledger.grpc.hpack import Field, encode_field
+from dledger.grpc.http2_frames import (
+    END_HEADERS,
+    END_STREAM,
+    FRAME_BYTES_MAX,
+    PREFACE,
+    WINDOW_DEFAULT,
+    ErrorCode,
+    FrameType,
+    Http2Error,
+    Setting,
+    encode_frame,
+    encode_goaway,
+    encode_reset,
+    encode_settings,
+    encode_window_update,
+)
+from dledger.grpc.message_framing import (
+    ENCODINGS,
+    PREFIX,
+    PREFIX_BYTES,
+    MessageDecoder,
+    encode_message,
+    encode_status_text,
+)
+
+if TYPE_CHECKING:
+    from dledger.grpc.server import GrpcServer
+
+logger = logging.getLogger(__name__)
+
+_PSEUDO: Final = frozenset((":method", ":scheme", ":path", ":authority"))
+_REQUIRED: Final = frozenset((":method", ":scheme", ":path"))
+_OF_HTTP_1: Final = frozenset(
+    ("connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade")
+)
+_JOINED_BYTES_MAX = 64 * 1024
+
+_SECONDS_OF: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_TIMEOUT_DIGITS_MAX = 8
+
+
+def parse_metadata(fields: list[Field]) -> dict[str, str]:
+    """Returns a request's fields by name; a name that comes again has its values joined by commas.
+
+    Raises:
+        ValueError: It is no well-formed request of HTTP/2.
+    """
+    metadata = dict(fields)
+    if len(metadata) == len(fields):
+        flaw = _flaw_of(tuple(metadata))  # clients send the same names in call after call
+    else:
+        flaw = _flaw_of(tuple([name for name, _ in fields]))
+    if flaw:
+        raise ValueError(flaw)
+    return metadata if len(metadata) == len(fields) else _joined(fields)
+
+
+def _joined(fields: list[Field]) -> dict[str, str]:
+    values: dict[str, list[str]] = {}
+    size = 0
+    for name, value in fields:
+        values.setdefault(name, []).append(value)
+        size += len(value)
+    if size > _JOINED_BYTES_MAX:  # a field of the table is one byte, however long its value is
+        raise ValueError(f"header fields of {size} bytes exceed the limit of {_JOINED_BYTES_MAX}")
+    return {name: ",".join(each) for name, each in values.items()}
+
+
+@lru_cache(maxsize=128)
+def _flaw_of(names: tuple[str, ...]) -> str:
+    """Returns what is wrong with a request of these fields; empty if nothing is."""
+    pseudo = [name for name in names if name.startswith(":")]
+    if not _REQUIRED <= set(pseudo) <= _PSEUDO or len(set(pseudo)) != len(pseudo):
+        return f"a request with the pseudo-header fields {' '.join(pseudo) or 'none'}"
+    if names[: len(pseudo)] != tuple(pseudo):
+        return "pseudo-header fields behind others"
+    for name in names:
+        if not name or name != name.lower():
+            return f"a header field named {name[:100]!r}"
+        if name in _OF_HTTP_1:
+            return f"the header field {name}, which belongs to HTTP/1"
+    return ""
+
+
+def parse_timeout(text: str | None) -> float:
+    """Returns the seconds that `grpc-timeout` gives a call; infinity without one.
+
+    Raises:
+        ValueError: It is malformed.
+    """
+    if text is None:
+        return math.inf
+    digits = text[:-1]
+    unit = _SECONDS_OF.get(text[-1:])
+    if unit is None or len(digits) > _TIMEOUT_DIGITS_MAX or not digits.isdecimal():
+        raise ValueError(f"grpc-timeout is {text[:100]!r}")
+    return int(digits) * unit
+
+
+def describe_stranger(data: bytes, remoting_port: int) -> str:
+    """Returns what somebody speaks who does not speak HTTP/2, and where that is understood.
+
+    Args:
+        data: The first bytes.
+        remoting_port: Where this server takes the remoting protocol.
+    """
+    if data[:1] in (b"\x00", b"\x01"):  # the length of a frame of at most 16 MiB
+        return (
+            f"a client of the remoting protocol came to the gRPC port; its port is {remoting_port}"
+        )
+    if data[:2] == b"\x16\x03":
+        return "a client speaks TLS, which this port does not"
+    if b"HTTP/1" in data[:4096]:
+        return "a client speaks HTTP/1, gRPC needs HTTP/2"
+    return f"neither gRPC nor HTTP/2 begins with {data[:16]!r}"
+
+
+GREETING_TIMEOUT_S: Final = 10.0
+REQUEST_TIMEOUT_S: Final = 60.0  # from a unary call's header to the end of its message
+ANSWERED_S: Final = 1.0  # for so long a client may still tell that it has not taken an answer
+
+# Every answer begins and nearly every one ends alike, so these blocks are encoded once.
+# :status 200 is a field of HTTP/2's own table, and so is the name content-type.
+_HEADERS_BLOCK = b"\x88" + b"\x0f\x10" + b"\x10application/grpc"
+_OK_BLOCK = encode_field("grpc-status", "0")
+_ENCODINGS_FIELD = encode_field("grpc-accept-encoding", ENCODINGS)
+_HEADERS_START = encode_frame(FrameType.HEADERS, END_HEADERS, 0, _HEADERS_BLOCK)[:5]
+_OK_START = encode_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, 0, _OK_BLOCK)[:5]
+
+# A short answer up to its message: HEADERS, the head of DATA, the prefix of the message.
+_ANSWER = struct.Struct(f">5sL{len(_HEADERS_BLOCK)}sBHHLBL")
+_ANSWER_OK = struct.Struct(f">5sL{len(_OK_BLOCK)}s")
+
+
+class ServerCall(Stream):
+    """A client's call. Satisfies `calls.Call`."""
+
+    connection: ServerConnection
+    on_closed: Callable[[], None] | None = None
+    sink: calls.Stream | None = None  # takes the messages, where there may be several
+    message: bytes | None = None  # the only one of a unary call, whose end has not come yet
+    request_bytes = 0  # what the server's limit counts for this call
+    is_taken = False  # the service has the request
+    answered_at = 0.0
+    _has_headers = False
+
+    def __init__(
+        self,
+        connection: ServerConnection,
+        stream_id: int,
+        method: str,
+        metadata: Mapping[str, str],
+        began: float,
+        deadline: float,
+    ) -> None:
+        super().__init__(connection, stream_id)
+        self.method = method
+        self.metadata = metadata
+        self.peer = connection.peer
+        self.is_private = connection.is_private
+        self.began = began
+        self.deadline = deadline
+
+    def __repr__(self) -> str:
+        return f"<ServerCall {self.method} {self.peer} stream={self.id}>"
+
+    def reply(self, message: bytes) -> None:
+        """As `calls.Call.reply`."""
+        self.on_closed = None
+        connection = self.connection
+        size = len(message) + PREFIX_BYTES
+        if (
+            self.is_over
+            or self._has_headers
+            or size > FRAME_BYTES_MAX
+            or size > self.window
+            or not connection.take_window(size)
+        ):
+            self.write(message)
+            self.end()
+            return
+        self.is_over = True
+        number = self.id
+        head = _ANSWER.pack(
+            _HEADERS_START, number, _HEADERS_BLOCK, 0, size, 0, number, 0, size - PREFIX_BYTES
+        )
+        connection.write_answer(head, message, _ANSWER_OK.pack(_OK_START, number, _OK_BLOCK))
+        connection.finished(self)
+
+    def flush(self) -> None:
+        """As `calls.Call.flush`."""
+        self.connection.flush()
+
+    def write(self, message: bytes) -> None:
+        """As `calls.Call.write`."""
+        if self.is_over:
+            return
+        if not self._has_headers:
+            self._has_headers = True
+            self.connection.write_headers(self.id, 0, _HEADERS_BLOCK)
+        self.send(encode_message(message))
+        self.connection.look_unread(self)
+
+    def end(self, status: int = GrpcStatus.OK, text: str = "") -> None:
+        """As `calls.Call.end`."""
+        if self.is_over:
+            return
+        block = _OK_BLOCK if status == GrpcStatus.OK else encode_status(status, text)
+        if status == GrpcStatus.UNIMPLEMENTED:
+            block += _ENCODINGS_FIELD
+        if self._has_headers:
+            self.finish(encode_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, self.id, block))
+        else:
+            self.is_over = True
+            self.connection.write_headers(self.id, END_STREAM, _HEADERS_BLOCK + block)
+            self.connection.finished(self)
+
+
+class ServerConnection(Connection[ServerCall]):
+    """Takes calls and hands them to the service."""
+
+    def __init__(self, server: GrpcServer, refusal: str = "") -> None:
+        super().__init__()
+        self.refusal = refusal  # why nothing is done for this client
+        self._server = server
+        self._limits = server.limits
+        self._service: calls.Service | None = None
+        self._silent_looks = 0
+        self._is_waiting = False  # for another turn, with calls that were not taken yet
+        # Calls whose answer has left, but whose service wants to know if it does not arrive.
+        self._answered: dict[int, ServerCall] = {}
+
+    def __repr__(self) -> str:
+        return f"<ServerConnection {self.peer} calls={len(self.streams)}>"
+
+    def refuse(self, why: str) -> None:
+        """Lets the client know that there is no room for its connection."""
+        self._is_greeted = True
+        self._write(encode_settings({}))
+        self.close(ErrorCode.ENHANCE_YOUR_CALM, why)
+
+    def leave(self, why: str) -> None:
+        """Takes no more calls; those that are open go on."""
+        if self._is_greeted and self._last_taken is None and not self.is_closing:
+            self._last_taken = self._last_id
+            self._write(encode_goaway(self._last_id, ErrorCode.NO_ERROR, why))
+
+    # --- for calls --------------------------------------------------------------------------
+
+    def take_window(self, size: int) -> bool:
+        """Whether so many bytes may be sent now; they are counted as sent."""
+        if size > self._window or self._is_write_paused or self._block_prefix:
+            return False
+        self._window -= size
+        return True
+
+    def write_headers(self, stream_id: int, flags: int, block: bytes) -> None:
+        """Sends a header block."""
+        self._write(self._encode_headers(stream_id, flags, block))
+
+    def write_answer(self, head: bytes, message: bytes, end: bytes) -> None:
+        """Sends whole frames, in three pieces."""
+        out = self._out
+        if not out:
+            self._loop.call_soon(self.flush)
+        out += (head, message, end)
+
+    def look_unread(self, call: ServerCall) -> None:
+        """Gives up a call whose client leaves too much unread."""
+        if self.waiting_bytes > self._limits.unread_bytes_max:
+            limit = self._limits.unread_bytes_max
+            logger.warning(
+                "call given up: its client leaves more than %d bytes unread method=%s peer=%s",
+                limit,
+                call.method,
+                self.peer,
+            )
+            self.reset(call, ErrorCode.ENHANCE_YOUR_CALM)
+            _tell_closed(call)
+
+    def finished(self, call: ServerCall) -> None:
+        """Is told that an answer has been sent."""
+        if not call.has_heard_all:  # the client need not send the rest
+            self._write(encode_reset(call.id, ErrorCode.NO_ERROR))
+        self._forget(call)
+        if call.on_closed is not None:
+            call.answered_at = self._loop.time()
+            self._answered[call.id] = call
+
+    def _on_finished(self, stream: ServerCall) -> None:
+        self.finished(stream)
+
+    def _forget(self, stream: ServerCall) -> None:
+        if self.streams.pop(stream.id, None) is not None:
+            self._ready.pop(stream, None)
+            self._server.call_over(stream.request_bytes)
+
+    # --- from the client --------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Joins the server, or leaves at once when it is full."""
+        super().connection_made(transport)
+        self._server.joined(self, transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Ends all calls."""
+        super().connection_lost(exc)
+        for stream in list(self.streams.values()):
+            stream.cut()
+            self._forget(stream)
+            _tell_closed(stream)
+        self._answered.clear()  # whoever got an answer may come back for more over another one
+        self._server.left(self, self._service)
+        self._service = None
+
+    def _greet(self, data: bytes) -> bytes | None:
+        if not data.startswith(PREFACE):
+            if PREFACE.startswith(data):
+                return None
+            self._rest = b""
+            logger.warning(
+                "connection closed: %s peer=%s",
+                describe_stranger(data, self._server.remoting_port),
+                self.peer,
+            )
+            self.close()
+            return b""
+        service = self._server.service
+        if service is None:
+            # Its modules are loaded for the first client, beside the loop.
+            if self._transport is not None:
+                self._transport.pause_reading()
+            self._server.load_service()
+            return None
+        self._service = service
+        self._is_greeted = True
+        settings = {
+            Setting.MAX_CONCURRENT_STREAMS: self._limits.calls_per_connection_max,
+            Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW,
+            Setting.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX,
+        }
+        self._write(encode_settings(settings))
+        self._write(encode_window_update(0, CONNECTION_WINDOW - WINDOW_DEFAULT))
+        return data[len(PREFACE) :]
+
+    def service_loaded(self) -> None:
+        """Goes on with what has come while the service was loaded."""
+        if self._transport is not None and not self.is_closing and not self._is_greeted:
+            self._transport.resume_reading()
+            if self._rest:
+                self.data_received(b"")
+
+    def _may_go_on(self) -> bool:
+        turns = self._server.turns
+        if turns.take():
+            return True
+        if not self._is_waiting and self._transport is not None:
+            self._is_waiting = True
+            self._transport.pause_reading()
+            turns.wait(self._go_on)
+        return False
+
+    def _go_on(self) -> None:
+        """Takes what one turn had no room for."""
+        self._is_waiting = False
+        if self._transport is None or self.is_closing:
+            return
+        if not self._is_write_paused:
+            self._transport.resume_reading()
+        self.data_received(b"")
+
+    def _on_headers(self, stream_id: int, fields: list[Field], is_last: bool) -> None:
+        if stream_id <= self._last_id:
+            self._on_trailers(stream_id, is_last)
+            return
+        if not stream_id & 1:
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"a client opens stream {stream_id}")
+        self._last_id = stream_id
+        if self._last_taken is not None:
+            return  # the client knows by now that it has no effect
+        limits, server, service = self._limits, self._server, self._service
+        if len(self.streams) >= limits.calls_per_connection_max or service is None:
+            self._count_idle()
+            self._write(encode_reset(stream_id, ErrorCode.REFUSED_STREAM))
+            return
+        try:
+            metadata = parse_metadata(fields)
+            timeout_s = parse_timeout(metadata.get("grpc-timeout"))
+        except ValueError as error:
+            logger.info("call refused: %s peer=%s", error, self.peer)
+            self._count_idle()
+            self._write(encode_reset(stream_id, ErrorCode.PROTOCOL_ERROR))
+            return
+        if not metadata.get("content-type", "").startswith("application/grpc"):
+            self._refuse_http(stream_id, is_last)
+            return
+        path = metadata[":path"]
+        prefix = server.path_prefix
+        now = self._loop.time()
+        is_own = path.startswith(prefix)
+        method = path[len(prefix) :] if is_own else path
+        call = ServerCall(self, stream_id, method, metadata, now, now + timeout_s)
+        self.streams[stream_id] = call
+        if method in service.streams:
+            call.is_taken = True
+            self._run(call, self._open_stream, service, call)
+        elif not is_own:
+            call.has_heard_all = is_last
+            call.end(GrpcStatus.UNIMPLEMENTED, f"there is no {path}; the service is {prefix}")
+            return
+        if is_last:
+            self._on_data(call, b"", is_last=True)
+
+    def _on_long_headers(self, stream_id: int, size: int, is_last: bool) -> None:
+        if stream_id <= self._last_id or not stream_id & 1:
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"a header block of {size} bytes")
+        self._last_id = stream_id
+        self._count_idle()
+        text = f"metadata of {size} bytes exceed the limit of {HEADER_BYTES_MAX}"
+        block = _HEADERS_BLOCK + encode_status(GrpcStatus.RESOURCE_EXHAUSTED, text)
+        self.write_headers(stream_id, END_STREAM, block)
+        if not is_last:  # the client need not send the rest
+            self._write(encode_reset(stream_id, ErrorCode.NO_ERROR))
+
+    def _refuse_http(self, stream_id: int, is_last: bool) -> None:
+        """Tells a client that is none of gRPC so, in the status of HTTP."""
+        self.write_headers(stream_id, END_STREAM, encode_field(":status", "415"))
+        if not is_last:
+            self._write(encode_reset(stream_id, ErrorCode.NO_ERROR))
+
+    def _open_stream(self, service: calls.Service, call: ServerCall) -> None:
+        call.sink = service.open_stream(call)
+
+    def _on_trailers(self, stream_id: int, is_last: bool) -> None:
+        if not stream_id:
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "header fields on stream 0")
+        stream = self.streams.get(stream_id)
+        if stream is None:
+            self._count_idle()
+            return
+        if not is_last or stream.has_heard_all:
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "header fields in the middle of a stream")
+        self._on_data(stream, b"", is_last=True)
+
+    def _on_data(self, stream: ServerCall, data: bytes, is_last: bool) -> None:
+        if is_last:
+            stream.has_heard_all = True
+        if stream.is_over:
+            return
+        if is_last and len(data) >= PREFIX_BYTES and stream.decoder is None and not stream.sink:
+            # Nearly every request comes in one piece.
+            is_compressed, size = PREFIX.unpack_from(data)
+            if size == len(data) - PREFIX_BYTES and not is_compressed:
+                self._serve(stream, data[PREFIX_BYTES:])
+                return
+        try:
+            self._take_pieces(stream, data)
+        except GrpcError as error:
+            stream.end(error.status, error.text)
+            return
+        if is_last and not stream.is_over:
+            self._on_request_end(stream)
+
+    def _take_pieces(self, call: ServerCall, data: bytes) -> None:
+        decoder = call.decoder
+        if decoder is None:
+            encoding = call.metadata.get("grpc-encoding", "identity")
+            decoder = call.decoder = MessageDecoder(self._limits.request_bytes_max, encoding)
+        for message in decoder.receive(data):
+            if call.is_over:
+                return
+            if call.sink is not None:
+                self._run(call, call.sink.on_message, message)
+            elif call.message is None:
+                call.message = message
+            else:
+                raise GrpcError(GrpcStatus.INVALID_ARGUMENT, f"{call.method} takes one message")
+        held = decoder.held_bytes + len(call.message or b"")
+        if not call.is_over:
+            self._server.inflight_bytes += held - call.request_bytes
+            call.request_bytes = held
+            self._check_room()
+
+    def _check_room(self) -> None:
+        if self._server.is_full:
+            raise GrpcError(GrpcStatus.RESOURCE_EXHAUSTED, self._server.why_full)
+
+    def _on_request_end(self, call: ServerCall) -> None:
+        if call.decoder is not None and not call.decoder.is_between:
+            call.end(GrpcStatus.INVALID_ARGUMENT, "the request ends within a message")
+        elif call.sink is not None:
+            self._run(call, call.sink.on_half_closed)
+        elif call.message is None:
+            call.end(GrpcStatus.INVALID_ARGUMENT, f"{call.method} takes a message, and none came")
+        else:
+            message, call.message, call.decoder = call.message, None, None
+            self._serve(call, message)
+
+    def _serve(self, call: ServerCall, message: bytes) -> None:
+        server = self._server
+        size = len(message)
+        server.inflight_bytes += size - call.request_bytes
+        call.request_bytes = size
+        if server.inflight_bytes > self._limits.inflight_bytes_max:
+            call.end(GrpcStatus.RESOURCE_EXHAUSTED, server.why_full)
+            return
+        call.is_taken = True
+        service = self._service
+        assert service is not None
+        self._run(call, service.unary, call, message)
+
+    def _run(self, call: ServerCall, function: Callable[..., None], *arguments: object) -> None:
+        """Calls the service; what it raises ends the call."""
+        try:
+            function(*arguments)
+        except InvariantError:
+            raise
+        except GrpcError as error:
+            call.end(error.status, error.text)
+        except Exception:
+            logger.exception("call failed: method=%s peer=%s", call.method, self.peer)
+            call.end(GrpcStatus.INTERNAL, "the server failed; its log says why")
+
+    def _on_reset(self, stream: ServerCall, code: int) -> None:
+        _tell_closed(stream)
+
+    def _on_late_reset(self, stream_id: int, code: int) -> None:
+        call = self._answered.pop(stream_id, None)
+        if call is not None and code == ErrorCode.CANCEL:
+            _tell_closed(call)
+
+    # --- looked at every second ---------------------------------------------------------------
+
+    def look(self, now: float, idle_timeout_s: float) -> None:
+        """Ends calls whose time is over, and a connection of which nothing is heard."""
+        self._idle_frames = 0
+        for number, call in list(self._answered.items()):
+            if call.answered_at < now - ANSWERED_S:
+                del self._answered[number]
+        for stream in list(self.streams.values()):
+            if stream.deadline <= now:
+                self._expire(stream, "its deadline has passed")
+            elif not stream.is_taken and now - stream.began > REQUEST_TIMEOUT_S:
+                self._expire(stream, f"no whole request within {REQUEST_TIMEOUT_S:g} s")
+        if self._was_heard:
+            self._was_heard = False
+            self._silent_looks = 0
+            return
+        self._silent_looks += 1
+        if not self._is_greeted:
+            if self._silent_looks > GREETING_TIMEOUT_S:
+                self.close()
+        elif self._silent_looks > idle_timeout_s:
+            self.close(ErrorCode.NO_ERROR, f"nothing heard for {idle_timeout_s:g} s")
+        elif self.streams and self._silent_looks == idle_timeout_s // 2:
+            self._write(encode_frame(FrameType.PING, 0, 0, b"dledger?"))
+
+    def _expire(self, call: ServerCall, why: str) -> None:
+        if call.unwritten_bytes:  # the client does not take what is there
+            self.reset(call, ErrorCode.CANCEL)
+        else:
+            call.end(GrpcStatus.DEADLINE_EXCEEDED, why)
+        _tell_closed(call)
+
+
+def encode_status(status: int, text: str) -> bytes:
+    """Returns the fields that end a call."""
+    block = encode_field("grpc-status", str(int(status)))
+    return block + encode_field("grpc-message", encode_status_text(text)) if text else block
+
+
+def _tell_closed(call: ServerCall) -> None:
+    """Calls back, once, whoever waits for the end of a call that does not end by itself."""
+    callback, call.on_closed = call.on_closed, None
+    if callback is None:
+        return
+    try:
+        callback()
+    except InvariantError:
+        raise
+    except Exception:
+        logger.exception("ending a call failed: method=%s peer=%s", call.method, call.peer)

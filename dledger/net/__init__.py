@@ -1,0 +1,1 @@
+"""Network utilities: addresses, DNS, socket options and file descriptor limits."""

@@ -1,0 +1,66 @@
+"""Tells whoever reads the log that the group has lost its majority, and that it has one again."""
+
+from __future__ import annotations
+
+import logging
+from typing import Protocol
+
+from dledger.raft.group_configuration import Configuration
+
+logger = logging.getLogger(__name__)
+
+PATIENCE_S = 2.0  # longer than a change of leader takes
+
+
+class WatchedEngine(Protocol):
+    """What the watch needs of the engine."""
+
+    def has_leader(self) -> bool:
+        """Whether this replica leads, or hears from who does."""
+        ...
+
+    def raft_leader_id(self) -> str | None:
+        """The known leader."""
+        ...
+
+    def configuration(self) -> Configuration:
+        """Who counts."""
+        ...
+
+    def unreached_voters(self, configuration: Configuration) -> list[str]:
+        """The voters that cannot be reached."""
+        ...
+
+
+class MajorityWatch:
+    """A warning when there has been no leader for a while, and a line when there is again."""
+
+    def __init__(self, engine: WatchedEngine) -> None:
+        self._engine = engine
+        self._since: float | None = None
+        self._is_told = False
+
+    def look(self, now: float) -> None:
+        """Looks at the engine. On every tick."""
+        if self._engine.has_leader():
+            if self._is_told and self._since is not None:
+                leader, gone_s = self._engine.raft_leader_id(), now - self._since
+                logger.info(
+                    "the group has a majority again after %.1f s: leader=%s", gone_s, leader
+                )
+            self._since, self._is_told = None, False
+        elif self._since is None:
+            self._since = now
+        elif not self._is_told and now - self._since >= PATIENCE_S:
+            self._is_told = True
+            configuration = self._engine.configuration()
+            unreached = self._engine.unreached_voters(configuration)
+            logger.warning(
+                "the group has no majority, nothing can be stored: no leader for %.1f s, "
+                "%d of %d voters can be reached, %d are needed%s",
+                now - self._since,
+                len(configuration.voters) - len(unreached),
+                len(configuration.voters),
+                configuration.majority,
+                f"; waits for {' or '.join(unreached)}" if unreached else "",
+            )

@@ -1,0 +1,1 @@
+"""Process utilities: lifecycles, forks, threads, files, logs and systemd."""

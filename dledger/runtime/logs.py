@@ -1,0 +1,206 @@
+"""Keeps a log readable, and its disk free, when the same thing happens all the time.
+
+Keeps the file that a server's standard error goes to from growing without end.
+
+Whoever starts the server opens the file and names it in a variable. The server looks at its size
+with every line that it logs; when it is too large, it becomes the one old log that is kept, and
+standard output and error go to a new file.
+
+    DLEDGER_LOG_FORMAT    `text` or `json`: an object a line, for programs that collect logs
+    DLEDGER_LOG_BYTES     size of the file, 16MiB by default
+    DLEDGER_LOG_OLD       how many old ones are kept, 1 by default
+"""
+
+from __future__ import annotations
+
+import datetime
+import json
+import logging
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from dledger.errors import ConfigError
+from dledger.escaping import escape_json, escape_line
+from dledger.runtime.private_files import open_private
+from dledger.units import parse_quantity
+
+LINES_MAX = 60
+WINDOW_S = 60.0
+_KINDS_MAX = 10_000
+
+
+@dataclass(slots=True)
+class _Window:
+    begin_s: float
+    count: int = 0
+
+
+class RepeatedLines(logging.Filter):
+    """Lets so many lines of one kind pass in a window of time, and says how many it left out.
+
+    Of one kind are lines that one statement writes, whatever the values in them. For handlers: the
+    text of some records is changed.
+    """
+
+    def __init__(self, lines_max: int = LINES_MAX, window_s: float = WINDOW_S) -> None:
+        super().__init__()
+        self._lines_max = lines_max
+        self._window_s = window_s
+        self._windows: dict[tuple[str, int, str], _Window] = {}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Returns whether a line is written."""
+        key = (record.name, record.levelno, str(record.msg))
+        window = self._windows.get(key)
+        if window is None or not 0 <= record.created - window.begin_s < self._window_s:
+            left_out = 0 if window is None else window.count - self._lines_max
+            if left_out > 0:
+                record.msg = f"{record.msg} [{left_out} more of this kind were left out before]"
+            if len(self._windows) >= _KINDS_MAX:
+                self._windows.clear()
+            window = self._windows[key] = _Window(record.created)
+        window.count += 1
+        return window.count <= self._lines_max
+
+
+def limit_repeated_lines() -> None:
+    """Limits what the process's log handlers write; to be called once they are there."""
+    for handler in logging.getLogger().handlers:
+        handler.addFilter(RepeatedLines())
+
+
+LOG_FILE_VARIABLE = "DLEDGER_LOG_FILE"  # relative to the folder that the server runs in
+FORMAT_VARIABLE, BYTES_VARIABLE, OLD_VARIABLE = (
+    "DLEDGER_LOG_FORMAT",
+    "DLEDGER_LOG_BYTES",
+    "DLEDGER_LOG_OLD",
+)
+LOG_BYTES_MAX = 16 * 1024 * 1024
+
+_OUTPUTS = (1, 2)
+_TEXT: Final = "%(asctime)s %(levelname)s %(name)s %(message)s"
+_BYTES_MIN, _OLD_MAX = 64 * 1024, 1000
+
+
+def log_to_standard_error(level: str | int) -> None:
+    """Has this process log lines of a level and above, as the environment wants them.
+
+    Raises:
+        ConfigError: What the environment wants makes no sense.
+    """
+    path = os.environ.get(LOG_FILE_VARIABLE)
+    bytes_max()
+    old_count()
+    handler = logging.StreamHandler() if path is None else LogFileHandler(Path(path))
+    handler.setFormatter(JsonFormatter() if wants_json() else TextFormatter(_TEXT))
+    logging.basicConfig(level=level, handlers=[handler], force=True)
+
+
+def wants_json() -> bool:
+    """Whether lines are to be JSON objects.
+
+    Raises:
+        ConfigError: The variable says neither.
+    """
+    wanted = os.environ.get(FORMAT_VARIABLE, "").strip().lower() or "text"
+    if wanted not in ("text", "json"):
+        raise ConfigError(FORMAT_VARIABLE, wanted, "must be text or json")
+    return wanted == "json"
+
+
+def bytes_max() -> int:
+    """Returns how large a log may become.
+
+    Raises:
+        ConfigError: The variable names no size.
+    """
+    text = os.environ.get(BYTES_VARIABLE, "").strip()
+    if not text:
+        return LOG_BYTES_MAX
+    size = int(text) if text.isdecimal() else parse_quantity("_bytes", text)
+    if size is None or size < _BYTES_MIN:
+        raise ConfigError(BYTES_VARIABLE, text, f"must be a size of at least {_BYTES_MIN} bytes")
+    return int(size)
+
+
+def old_count() -> int:
+    """Returns how many old logs are kept.
+
+    Raises:
+        ConfigError: The variable names no number.
+    """
+    text = os.environ.get(OLD_VARIABLE, "").strip() or "1"
+    if not text.isdecimal() or not 1 <= int(text) <= _OLD_MAX:
+        raise ConfigError(OLD_VARIABLE, text, f"must lie in 1..{_OLD_MAX}")
+    return int(text)
+
+
+def put_aside(path: Path) -> None:
+    """Makes a log that is too large the newest of the old ones; does nothing if it is not.
+
+    Raises:
+        OSError: It cannot be moved.
+        ConfigError: As `bytes_max` and `old_count`.
+    """
+    if path.stat().st_size > bytes_max():
+        for number in range(old_count(), 1, -1):
+            with suppress(FileNotFoundError):
+                path.with_suffix(f".log.{number - 1}").replace(path.with_suffix(f".log.{number}"))
+        path.replace(path.with_suffix(".log.1"))
+
+
+class TextFormatter(logging.Formatter):
+    """One escaped line per record. Traceback lines are indented, so none can pass for a record."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        """Returns the record's first line."""
+        return escape_line(super().formatMessage(record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Returns the record with its traceback, if any."""
+        first, *traceback = super().format(record).split("\n")
+        return "\n  ".join([first, *map(escape_line, traceback)])
+
+
+class JsonFormatter(logging.Formatter):
+    """One JSON object a line: time (UTC), level, logger, message, and the traceback if any."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Returns a record as a line."""
+        at = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
+        content = {
+            "time": at.isoformat(timespec="milliseconds"),
+            "level": record.levelname,
+            "logger": record.name,
+            "message": record.getMessage(),
+        }
+        if record.exc_info:
+            content["exception"] = self.formatException(record.exc_info)
+        return escape_json(json.dumps(content, ensure_ascii=False))
+
+
+class LogFileHandler(logging.StreamHandler):  # type: ignore[type-arg]
+    """Logs to standard error, which is a file of this name."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self._path = path
+        self._bytes_max = bytes_max()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Writes a line, then sees to the size of the file."""
+        super().emit(record)
+        if os.fstat(_OUTPUTS[-1]).st_size > self._bytes_max:
+            with suppress(OSError):  # a full log is better than none
+                self._begin_anew()
+
+    def _begin_anew(self) -> None:
+        if not os.path.samestat(self._path.stat(), os.fstat(_OUTPUTS[-1])):
+            return  # somebody else has moved it, and looks after it
+        put_aside(self._path)
+        with open_private(self._path, "ab") as fresh:
+            for output in _OUTPUTS:
+                os.dup2(fresh.fileno(), output)

@@ -1,0 +1,173 @@
+"""Makes certificates: of an authority, of servers, of clients, and the one that nobody has signed.
+
+Keys are on the curve P-256: every client of the last ten years knows it, a signature takes a tenth
+of RSA's time, and a key is made at once.
+"""
+
+from __future__ import annotations
+
+import datetime
+import re
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from dledger.errors import ConfigError
+from dledger.net.addresses import numeric_address
+
+AUTHORITY_DAYS = 3650
+CERTIFICATE_DAYS = 825
+_CLOCKS_DIFFER = datetime.timedelta(minutes=5)
+_DNS_NAME = re.compile(r"(\*\.)?([A-Za-z0-9_]([A-Za-z0-9_-]*[A-Za-z0-9_])?\.?)+")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Issued:
+    """A certificate and its key, both in PEM."""
+
+    certificate: bytes
+    key: bytes
+
+    @property
+    def pem(self) -> bytes:
+        """Both in one: a file that is replaced whole never holds a key of another certificate."""
+        return self.certificate + self.key
+
+
+def make_authority(name: str, *, days: float = AUTHORITY_DAYS) -> Issued:
+    """Returns an authority that signs the certificates of one cluster."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = _subject(name)
+    builder = _builder(subject, subject, key.public_key(), key.public_key(), days)
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+    builder = builder.add_extension(_usage(signs_others=True), critical=True)
+    return _issue(builder, key, key)
+
+
+def make_certificate(
+    authority: Issued | None,
+    name: str,
+    hosts: Sequence[str] = (),
+    *,
+    days: float = CERTIFICATE_DAYS,
+) -> Issued:
+    """Returns a certificate of a server, or of a client.
+
+    Args:
+        authority: Who signs it; None: nobody but itself.
+        name: Whose it is, for people.
+        hosts: Names and addresses under which a server is reached. A client has none, and cannot
+            pass for a server.
+        days: How long it holds.
+
+    Raises:
+        ConfigError: A host is neither a name nor an address, or `authority` is none.
+    """
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject, issuer, signer = _subject(name), _subject(name), key
+    if authority is not None:
+        issuer, signer = _signer(authority)
+    builder = _builder(subject, issuer, key.public_key(), signer.public_key(), days)
+    builder = builder.add_extension(
+        x509.BasicConstraints(ca=False, path_length=None), critical=True
+    )
+    builder = builder.add_extension(_usage(signs_others=False), critical=True)
+    purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    if hosts:
+        purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)  # replicas dial each other, too
+        names = x509.SubjectAlternativeName([_general_name(host) for host in dict.fromkeys(hosts)])
+        builder = builder.add_extension(names, critical=False)
+    builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+    return _issue(builder, key, signer)
+
+
+def self_signed(names: Sequence[str]) -> bytes:
+    """Returns a certificate with its key in PEM that proves nothing, for this machine's names."""
+    own = socket.gethostname()
+    usable = [name for name in (*names, own) if _DNS_NAME.fullmatch(name) or numeric_address(name)]
+    hosts = ["localhost", "127.0.0.1", "::1", *usable]
+    return make_certificate(None, "dledger", hosts, days=AUTHORITY_DAYS).pem
+
+
+def _builder(
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePublicKey,
+    signed_by: ec.EllipticCurvePublicKey,
+    days: float,
+) -> x509.CertificateBuilder:
+    now = datetime.datetime.now(datetime.UTC)
+    identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(signed_by)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key)
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - _CLOCKS_DIFFER)
+        .not_valid_after(now + datetime.timedelta(days=days))
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+        .add_extension(identifier, critical=False)
+    )
+
+
+def _issue(
+    builder: x509.CertificateBuilder,
+    key: ec.EllipticCurvePrivateKey,
+    signer: ec.EllipticCurvePrivateKey,
+) -> Issued:
+    certificate = builder.sign(signer, hashes.SHA256())
+    return Issued(
+        certificate=certificate.public_bytes(serialization.Encoding.PEM),
+        key=key.private_bytes(
+            serialization.Encoding.PEM,
+            serialization.PrivateFormat.PKCS8,
+            serialization.NoEncryption(),
+        ),
+    )
+
+
+def _signer(authority: Issued) -> tuple[x509.Name, ec.EllipticCurvePrivateKey]:
+    try:
+        certificate = x509.load_pem_x509_certificate(authority.certificate)
+        key = serialization.load_pem_private_key(authority.key, None)
+    except (ValueError, TypeError) as error:
+        raise ConfigError("authority", None, f"cannot be read: {error}") from error
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        rule = "must have a key on an elliptic curve, as `dledger cert create` makes it"
+        raise ConfigError("authority", None, rule)
+    if key.public_key() != certificate.public_key():
+        raise ConfigError("authority", None, "has a key that does not belong to its certificate")
+    return certificate.subject, key
+
+
+def _subject(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
+
+
+def _usage(*, signs_others: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs_others,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=signs_others,
+        crl_sign=signs_others,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _general_name(host: str) -> x509.GeneralName:
+    address = numeric_address(host)
+    if address is not None:
+        return x509.IPAddress(address)
+    if not _DNS_NAME.fullmatch(host):
+        raise ConfigError("host", host, "must be a name in letters of ASCII, or an address")
+    return x509.DNSName(host)

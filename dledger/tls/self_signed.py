@@ -1,0 +1,75 @@
+"""The certificate of a server that was given none: made when the first client wants TLS.
+
+Nobody has signed it, so it proves nothing; it is for clients that check no certificates, as
+RocketMQ's do by default, and keeps away only those who merely listen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from dledger.errors import ConfigError
+from dledger.runtime.private_files import make_folder, write_whole
+
+logger = logging.getLogger(__name__)
+
+FILE_NAME = "own-certificate.pem"
+
+
+class OwnCertificate:
+    """One certificate for all ports of a server, kept in its directory if it has one."""
+
+    def __init__(self, directory: Path | None, names: Sequence[str]) -> None:
+        self._path = None if directory is None else directory / FILE_NAME
+        self._names = names
+        self._pem: bytes | None = None
+        self._lock = asyncio.Lock()
+
+    async def context(self, make: Callable[[Path], ssl.SSLContext]) -> ssl.SSLContext:
+        """Returns a context with it.
+
+        Making a certificate takes a library of its own, whose import takes longer than a heartbeat:
+        a thread does it.
+
+        Args:
+            make: Makes the context from a PEM file with certificate and key.
+
+        Raises:
+            ConfigError: It cannot be made or stored.
+        """
+        async with self._lock:
+            return await asyncio.to_thread(self._context, make)
+
+    def _context(self, make: Callable[[Path], ssl.SSLContext]) -> ssl.SSLContext:
+        if self._path is not None and self._path.exists():
+            try:
+                return make(self._path)
+            except ConfigError as error:
+                logger.warning("creating a new certificate for this server: %s", error)
+        if self._pem is None:
+            self._pem = self._make_pem()
+        try:
+            if self._path is not None:
+                make_folder(self._path.parent)
+                write_whole(self._path, self._pem)
+                return make(self._path)
+            with tempfile.TemporaryDirectory() as directory:  # `ssl` reads files only
+                path = Path(directory, FILE_NAME)
+                write_whole(path, self._pem)
+                return make(path)
+        except OSError as error:
+            rule = f"the server's own certificate cannot be stored: {error.strerror or error}"
+            raise ConfigError("tls.certificate", str(self._path), rule) from error
+
+    def _make_pem(self) -> bytes:
+        try:
+            from dledger.tls.certificates import self_signed
+        except ImportError as error:
+            rule = "none is given, and the package `cryptography` is missing that makes one"
+            raise ConfigError("tls.certificate", None, rule) from error
+        return self_signed(self._names)

@@ -1,0 +1,288 @@
+"""A small client: calls on one connection. For tests, measurements and the harness."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections import deque
+from collections.abc import AsyncIterator, Mapping
+
+from dledger.errors import (
+    ConnectFailedError,
+    ConnectionLostError,
+    DLedgerError,
+    FlowControlError,
+    RemoteProtocolError,
+    RequestTimeoutError,
+)
+from dledger.grpc.calls import GrpcError, GrpcStatus
+from dledger.grpc.connection import CONNECTION_WINDOW, STREAM_WINDOW, Connection, Stream
+from dledger.grpc.hpack import Field, encode_field
+from dledger.grpc.http2_frames import (
+    END_STREAM,
+    PREFACE,
+    WINDOW_DEFAULT,
+    WINDOW_MAX,
+    ErrorCode,
+    FrameType,
+    Setting,
+    encode_frame,
+    encode_settings,
+    encode_window_update,
+)
+from dledger.grpc.message_framing import MessageDecoder, decode_status_text, encode_message
+from dledger.net.addresses import join_address, plain_host
+from dledger.net.dns import connect_to
+
+MESSAGE_BYTES_MAX = 256 * 1024 * 1024
+_UNITS_PER_S = 1000
+
+
+class ClientCall(Stream):
+    """A call that was begun. Iterate over the messages of its answer; the end may raise."""
+
+    connection: ClientConnection
+    is_answered = False  # the first header fields have come
+
+    def __init__(self, connection: ClientConnection, stream_id: int) -> None:
+        super().__init__(connection, stream_id)
+        self.decoder = MessageDecoder(MESSAGE_BYTES_MAX)
+        self._messages: deque[bytes] = deque()
+        self._error: DLedgerError | None = None
+        self._has_ended = False
+        self._news: asyncio.Future[None] | None = None
+
+    def write(self, message: bytes) -> None:
+        """Sends one more message."""
+        if not self.is_over:
+            self.send(encode_message(message))
+
+    def half_close(self) -> None:
+        """Sends no more messages."""
+        if not self.is_over and not self.finish_with_data():
+            self.finish(encode_frame(FrameType.DATA, END_STREAM, self.id))
+
+    def cancel(self) -> None:
+        """Gives the call up, and tells the server."""
+        if not self._has_ended:
+            self.connection.reset(self, ErrorCode.CANCEL)
+            self.ended(GrpcError(GrpcStatus.CANCELLED, "cancelled here"))
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        """Yields the messages of the answer."""
+        return self
+
+    async def __anext__(self) -> bytes:
+        """Returns the next message.
+
+        Raises:
+            GrpcError: The server ended the call with an error.
+            ConnectionLostError: Its outcome is unknown.
+        """
+        while not self._messages:
+            if self._has_ended:
+                if self._error is not None:
+                    raise self._error
+                raise StopAsyncIteration
+            self._news = asyncio.get_running_loop().create_future()
+            await self._news
+        return self._messages.popleft()
+
+    def came(self, messages: list[bytes]) -> None:
+        """Takes messages of the answer."""
+        self._messages.extend(messages)
+        self._wake()
+
+    def ended(self, error: DLedgerError | None) -> None:
+        """Is told how the call has ended, once."""
+        if not self._has_ended:
+            self._has_ended = True
+            self._error = error
+            self._wake()
+
+    def _wake(self) -> None:
+        news, self._news = self._news, None
+        if news is not None and not news.done():
+            news.set_result(None)
+
+
+class ClientConnection(Connection[ClientCall]):
+    """Makes calls. Get one from `connect`."""
+
+    def __init__(self, authority: str, scheme: str) -> None:
+        super().__init__()
+        self._is_greeted = True  # whose greeting is frames like all others
+        self._lost: asyncio.Future[None] = self._loop.create_future()
+        self._next_id = 1
+        self._calls_max = WINDOW_MAX  # until the server says otherwise
+        self._goaway = ""
+        self._common = encode_field(":scheme", scheme)
+        self._common += encode_field(":authority", authority)
+        self._common += encode_field("te", "trailers")
+        self._common += encode_field("content-type", "application/grpc")
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether new calls can be made."""
+        return not self.is_closing and not self._goaway
+
+    def begin(
+        self, path: str, metadata: Mapping[str, str] | None = None, timeout_s: float | None = None
+    ) -> ClientCall:
+        """Begins a call; the caller writes its messages.
+
+        Args:
+            path: `/package.Service/Method`.
+            metadata: Names in lower case.
+            timeout_s: What the server is told; who waits here looks after the time.
+
+        Raises:
+            ConnectFailedError: The connection is closed, or the server takes no more calls.
+            FlowControlError: So many calls are open as the server allows.
+        """
+        if not self.is_usable:
+            raise ConnectFailedError(f"{self.peer} takes no calls: {self._goaway or 'closed'}")
+        if len(self.streams) >= self._calls_max:
+            raise FlowControlError(f"{len(self.streams)} calls to {self.peer} are open")
+        fields = dict(metadata or {})
+        if timeout_s is not None:
+            fields["grpc-timeout"] = f"{max(1, int(timeout_s * _UNITS_PER_S))}m"
+        # Pseudo-header fields come first: :method POST is field 3 of HTTP/2's own table.
+        block = b"\x83" + encode_field(":path", path) + self._common
+        block += b"".join(encode_field(name, value) for name, value in fields.items())
+        stream_id, self._next_id = self._next_id, self._next_id + 2
+        self._last_id = stream_id
+        call = self.streams[stream_id] = ClientCall(self, stream_id)
+        self._write(self._encode_headers(stream_id, 0, block))
+        return call
+
+    async def call(
+        self,
+        path: str,
+        message: bytes,
+        metadata: Mapping[str, str] | None = None,
+        timeout_s: float = 3.0,
+    ) -> list[bytes]:
+        """Sends one message and returns all of the answer.
+
+        Raises:
+            GrpcError: The server ended the call with an error.
+            RequestTimeoutError: No whole answer in time; the outcome is unknown.
+            ConnectionLostError: As `ClientCall.__anext__`.
+            ConnectFailedError, FlowControlError: As `begin`.
+        """
+        call = self.begin(path, metadata, timeout_s)
+        call.write(message)
+        call.half_close()
+        try:
+            async with asyncio.timeout(timeout_s):
+                return [each async for each in call]
+        except TimeoutError:
+            text = f"no answer from {self.peer} to {path} within {timeout_s:g} s"
+            raise RequestTimeoutError(text) from None
+        finally:
+            call.cancel()
+
+    async def wait_closed(self) -> None:
+        """Waits until the connection is gone."""
+        await asyncio.shield(self._lost)
+
+    # --- from the server ----------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Greets the server."""
+        super().connection_made(transport)
+        settings = {Setting.ENABLE_PUSH: 0, Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW}
+        self._write(PREFACE + encode_settings(settings))
+        self._write(encode_window_update(0, CONNECTION_WINDOW - WINDOW_DEFAULT))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Ends all calls."""
+        calls = list(self.streams.values())
+        self.streams.clear()
+        super().connection_lost(exc)
+        why = self._goaway or str(exc or "closed")
+        for call in calls:
+            call.ended(ConnectionLostError(f"the connection to {self.peer} was lost: {why}"))
+        self._lost.set_result(None)
+
+    def _take_setting(self, name: int, value: int) -> None:
+        if name == Setting.MAX_CONCURRENT_STREAMS:
+            self._calls_max = value
+        super()._take_setting(name, value)
+
+    def _on_goaway(self, last_id: int, code: int, text: str) -> None:
+        self._goaway = text or f"GOAWAY {code}"
+        for call in [call for number, call in self.streams.items() if number > last_id]:
+            call.cut()
+            self._forget(call)
+            call.ended(ConnectFailedError(f"{self.peer} takes no calls: {self._goaway}"))
+
+    def _on_headers(self, stream_id: int, fields: list[Field], is_last: bool) -> None:
+        call = self.streams.get(stream_id)
+        if call is None:
+            return
+        answer = dict(fields)
+        if not call.is_answered and answer.get(":status") != "200":
+            text = f"{self.peer} answers with HTTP status {answer.get(':status')}"
+            call.ended(RemoteProtocolError(text))
+        call.is_answered = True
+        if is_last:
+            number = answer.get("grpc-status", "")
+            if number == "0":
+                error = None
+            else:
+                status = int(number) if number.isdecimal() else GrpcStatus.UNKNOWN
+                error = GrpcError(status, decode_status_text(answer.get("grpc-message", "")))
+            self._end(call, error)
+
+    def _on_data(self, stream: ClientCall, data: bytes, is_last: bool) -> None:
+        if stream.decoder is not None:
+            stream.came(stream.decoder.receive(data))
+        if is_last:
+            self._end(stream, RemoteProtocolError(f"{self.peer} ends a call without a status"))
+
+    def _on_reset(self, stream: ClientCall, code: int) -> None:
+        if code == ErrorCode.REFUSED_STREAM:
+            stream.ended(FlowControlError(f"{self.peer} has too many open calls"))
+        else:
+            stream.ended(GrpcError(GrpcStatus.UNAVAILABLE, f"{self.peer} reset the call: {code}"))
+
+    def _end(self, call: ClientCall, error: DLedgerError | None) -> None:
+        call.has_heard_all = True
+        if call.is_over and not call.unwritten_bytes:
+            self._forget(call)
+        else:  # the server does not want the rest of the request
+            self.reset(call, ErrorCode.NO_ERROR)
+        call.ended(error)
+
+
+async def connect(
+    host: str, port: int, *, context: ssl.SSLContext | None = None, timeout_s: float = 3.0
+) -> ClientConnection:
+    """Returns a connection to a server of gRPC.
+
+    Args:
+        host: A name or an address.
+        port: Its port.
+        context: For TLS; plain text without it.
+        timeout_s: How long it may take.
+
+    Raises:
+        ConnectFailedError: Nobody listens there, or not in time.
+    """
+    address = join_address(host, port)
+    if context is not None:
+        context.set_alpn_protocols(["h2"])
+    try:
+        async with asyncio.timeout(timeout_s):
+            _, connection = await connect_to(
+                lambda: ClientConnection(address, "https" if context else "http"),
+                host,
+                port,
+                ssl=context,
+                server_hostname=plain_host(host) if context else None,
+            )
+    except (OSError, TimeoutError) as error:
+        raise ConnectFailedError(f"cannot connect to {address}: {error or 'no answer'}") from error
+    return connection

@@ -1,0 +1,37 @@
+"""Changes of the group in the broker layer: what `dledger replica rebuild` does to a directory."""
+
+from __future__ import annotations
+
+import shutil
+
+from broker.cluster.raft_setup import describe
+from broker.disk.join_marker import Joining, write_joining
+from dledger.raft.group_configuration import Configuration
+from jepsen_tests.sim.broker_client import PORT
+from jepsen_tests.sim.broker_server import state_directory
+from jepsen_tests.sim.host import Host
+from jepsen_tests.sim.membership import Operator
+from jepsen_tests.sim.state_disk import unwatched
+
+
+class BrokerOperator(Operator):
+    """Removes and rebuilds brokers."""
+
+    def address(self, host: Host) -> str:
+        """Returns where clients find a broker."""
+        return f"{host.address}:{PORT}"
+
+    def wipe(self, host: Host) -> None:
+        """Takes everything from a machine that it had stored, its state too."""
+        super().wipe(host)
+        with unwatched():
+            shutil.rmtree(state_directory(self._world) / host.name, ignore_errors=True)
+
+    def invite(self, host: Host, joined: Configuration) -> None:
+        """Prepares the data directory."""
+        member = joined.member(host.name)
+        if member is None:
+            raise LookupError(f"{host.name} is not in {joined}")
+        joining = Joining(host.name, member.incarnation, describe(joined))
+        with unwatched():
+            write_joining(state_directory(self._world) / host.name, joining)

@@ -1,0 +1,162 @@
+"""What retention and the deletion of topics drop: written down while it is still there, and judged.
+
+The final reads show only what is left, and the checkers want to know what there was.
+"""
+
+from __future__ import annotations
+
+import functools
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from broker.replicated.command_types import CommandType
+from broker.replicated.commands import decode_entry
+from broker.replicated.metadata_commands import DeleteTopic, TrimQueues
+from dledger.codes import DEAD_LETTER_PREFIX
+from dledger.errors import DLedgerError
+from dledger.message import decode_stored
+from jepsen_tests.history import BatchAppend, Read, make_value, queue_name
+from jepsen_tests.sim.broker_client import BROKER_NAME
+from jepsen_tests.sim.world import World
+from store.state.keys import CHUNK_UNITS
+
+_DROPPING = (CommandType.TRIM_QUEUES, CommandType.DELETE_TOPIC)
+HOLES = 1 << 26  # processes that exist only to fill them
+_LOOK_S = 0.2  # how exactly it is known when the log grew
+
+
+def value_of(data: memoryview) -> int:
+    """Returns the number in a stored message."""
+    return _value_of(bytes(data))
+
+
+@functools.lru_cache(maxsize=1024)  # every replica has the same ones
+def _value_of(data: bytes) -> int:
+    return int.from_bytes(decode_stored(data, verify_crc=True).body[:8], "big")
+
+
+class Dropped:
+    """Looks at each entry that drops messages, before the first replica applies it."""
+
+    def __init__(self, world: World, topics: Callable[[], Sequence[str]]) -> None:
+        """Begins to watch.
+
+        Args:
+            world: Of the run.
+            topics: Returns the topics whose messages hold values.
+        """
+        self._world = world
+        self._topics = topics
+        self._newest = 0  # the last such entry seen
+        self._grown: list[tuple[int, float]] = []  # how long the log was, and when
+        self.count = 0
+        self.ended: dict[str, int] = {}  # queues of deleted topics, and where they would go on
+        self._holes = 0
+        self.values: dict[str, set[int]] = {}  # by topic
+        self._is_judged = "disk-full" not in world.plan.weights  # that drops what is young
+        if world.plan.retention_s:
+            world.watchers.append(self._sample)
+
+    def _sample(self) -> None:
+        ends = [host.app.log.offset_end for host in self._world.hosts.values() if _has_log(host)]
+        end = max(ends, default=0)
+        if end and (not self._grown or end > self._grown[-1][0]):
+            self._grown.append((end, self._world.loop.time()))
+        elif self._grown and end == self._grown[-1][0]:
+            self._grown[-1] = (end, self._world.loop.time())
+
+    def drops(self, entry: Any) -> bool:
+        """Whether an entry drops messages."""
+        return entry.body[0] in _DROPPING
+
+    def look(self, entries: Sequence[Any], store: Any, log: Any) -> None:
+        """Takes note of what the entries drop, if a replica applies them as the first one."""
+        for entry in entries:
+            if entry.body[0] in _DROPPING and entry.index > self._newest:
+                self._newest = entry.index
+                command = decode_entry(entry.body)
+                if isinstance(command, TrimQueues):
+                    for topic_id, queue_id, minimum in command.minimums:
+                        self._keep(store, log, (topic_id, queue_id), minimum, is_old=True)
+                elif isinstance(command, DeleteTopic) and store.topic(command.name) is not None:
+                    topic_id = store.topic(command.name).topic_id
+                    for place, (_, high) in list(store.queues.items()):
+                        if place[0] == topic_id:
+                            self._keep(store, log, place, high, is_old=False)
+                            if command.name in self._topics():
+                                self._skip(command.name, place[1], high)
+
+    def _skip(self, topic: str, queue_id: int, high: int) -> None:
+        """A deleted topic's queue goes on at the next full chunk: what is between was never sent.
+
+        To the checkers it was, for they know only logs without holes.
+        """
+        begin = -(-high // CHUNK_UNITS) * CHUNK_UNITS
+        name, now = queue_name(topic, BROKER_NAME, queue_id), self._world.now_ns()
+        self.ended[name] = begin
+        if begin > high:
+            self._holes += 1
+            self._world.history.append(
+                BatchAppend(
+                    process=0,
+                    queue=name,
+                    values=[make_value(HOLES + self._holes, at) for at in range(high, begin)],
+                    inv=now,
+                    ret=now + 1,
+                    status="ok",
+                    offset=high,
+                )
+            )
+
+    def _keep(
+        self, store: Any, log: Any, place: tuple[int, int], stop: int, *, is_old: bool
+    ) -> None:
+        topic = store.topic_by_id(place[0])
+        low, high = store.queue_bounds(*place)
+        is_judged = topic is not None and topic.name in self._topics()
+        is_dead = topic is not None and topic.name.startswith(DEAD_LETTER_PREFIX)
+        if topic is None or not (is_judged or is_dead) or min(stop, high) <= low:
+            return
+        units = store.read_units(*place, low, min(stop, high) - low)
+        try:
+            values = [value_of(log.read(unit.physical_offset, unit.size_bytes)) for unit in units]
+        except DLedgerError:
+            return  # a replica that catches up has the state, not the log
+        self.values.setdefault(topic.name, set()).update(values)
+        self.count += len(units)
+        if is_dead:
+            return
+        name, now = queue_name(topic.name, BROKER_NAME, place[1]), self._world.now_ns()
+        self._world.history.append(
+            Read(
+                process=0,
+                queue=name,
+                inv=now,
+                ret=now + 1,
+                status="ok",
+                start=low,
+                max=len(values) + 1,
+                values=[*values],
+                eventual=True,
+            )
+        )
+        if is_old and self._is_judged:
+            self._judge_age(name, low, [unit.physical_offset for unit in units])
+
+    def _judge_age(self, name: str, low: int, places: list[int]) -> None:
+        """The newest of them lay in the log for as long as was promised."""
+        at = bisect_right(self._grown, (places[-1], float("inf"))) - 1
+        if at < 0:
+            return
+        age_s = self._world.loop.time() - self._grown[at][1]
+        if age_s < self._world.plan.retention_s - _LOOK_S:
+            self._world.oracle.violated(
+                "retained",
+                f"{name}: offset {low + len(places) - 1} is dropped at an age of {age_s:.1f} s at "
+                f"most; {self._world.plan.retention_s:g} s were promised",
+            )
+
+
+def _has_log(host: Any) -> bool:
+    return bool(host.is_running) and host.app.log is not None

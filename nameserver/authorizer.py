@@ -1,0 +1,326 @@
+"""Lets requests to a nameserver pass whose sender may make them.
+
+Whoever could register a broker, or change key values, would lead all clients wherever he likes:
+with credentials only the cluster's own user may. Routes are for everybody, unless reading takes a
+user, too: then broker groups tell who theirs are (`nameserver.read_access`).
+
+A user's login is looked at with each request, not when he logs in: the nameserver may only just
+have started, and hear of him from the first broker.
+
+What each request to a nameserver takes: one declaration for each, which the guard checks.
+
+docs/security.md has its table from here.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple
+
+from dledger.access.audit import Audit, shown_name
+from dledger.access.credentials import Credentials
+from dledger.access.policies import Action, Kind, Need
+from dledger.access.signing import ACCESS_KEY, NONCE, SIGNATURE, answers_login, is_signed
+from dledger.access.user_sync import SharedUser, decode_users
+from dledger.clock import Clock
+from dledger.codes import RequestCode
+from dledger.codes import RequestCode as Code
+from dledger.errors import DLedgerError, FlowControlError, PermissionDeniedError
+from dledger.remoting.commands import Command
+from dledger.remoting.server import Connection
+from nameserver.read_access import EVERYTHING, KnownUser, Reader, Readers
+
+
+class Right(NamedTuple):
+    """What a request takes where nameservers ask who reads.
+
+    Attributes:
+        text: For people.
+        need: Returns the right; None: it is enough to be a user, and the handler shows what he may
+            see.
+        is_closed: Whether it takes the cluster's own user where only changes take one.
+        servers_only: Whether it takes him in any case.
+        is_quiet: Whether it comes every few seconds: the audit log does not tell of it.
+    """
+
+    text: str
+    need: Callable[[Command], Need] | None = None
+    is_closed: bool = False
+    servers_only: bool = False
+    is_quiet: bool = False
+
+
+def _cluster(action: Action) -> Right:
+    need = Need(Kind.CLUSTER, "*", (action,))
+    return Right(f"{action} on the cluster", lambda _command: need, is_closed=True)
+
+
+def _deleted_topic(command: Command) -> Need:
+    return Need(Kind.TOPIC, command.ext.get("topic", "") or "*", (Action.DELETE,))
+
+
+ANYBODY: Final = Right("nothing: this is the login")
+_SERVERS: Final = Right("a server of the cluster", is_closed=True, servers_only=True)
+_OFTEN: Final = _SERVERS._replace(is_quiet=True)
+_USERS: Final = Right("any user")
+_SEEN: Final = Right("any user; lists the topics to which the user has a right")
+_CHANGE: Final = _cluster(Action.UPDATE)
+
+RIGHTS: Final[Mapping[int, Right]] = {
+    Code.AUTHENTICATE: ANYBODY,
+    Code.REGISTER_BROKER: _OFTEN,
+    Code.BROKER_HEARTBEAT: _OFTEN,
+    Code.QUERY_DATA_VERSION: _OFTEN,
+    Code.PUT_USERS: _OFTEN,
+    Code.UNREGISTER_BROKER: _SERVERS,
+    Code.GET_ROUTEINFO_BY_TOPIC: Right("any right on the topic; for some system topics any user"),
+    Code.GET_BROKER_CLUSTER_INFO: _USERS,
+    Code.GET_BROKER_MEMBER_GROUP: _USERS,
+    Code.GET_SYSTEM_TOPIC_LIST_FROM_NAMESERVER: _USERS,
+    Code.GET_ALL_TOPIC_LIST_FROM_NAMESERVER: _SEEN,
+    Code.GET_TOPICS_BY_CLUSTER: _SEEN,
+    Code.GET_KV_CONFIG: Right(
+        "any right on the ordered topic; for names of broker groups any user; "
+        "otherwise Get on the cluster"
+    ),
+    Code.GET_KVLIST_BY_NAMESPACE: Right(
+        "any user for ordered topics, of which it lists those to which the user has a right, "
+        "and for names of broker groups; otherwise Get on the cluster"
+    ),
+    Code.DELETE_TOPIC_IN_NAMESRV: Right("Delete on the topic", _deleted_topic, is_closed=True),
+    Code.REGISTER_TOPIC_IN_NAMESRV: _CHANGE,
+    Code.WIPE_WRITE_PERM_OF_BROKER: _CHANGE,
+    Code.ADD_WRITE_PERM_OF_BROKER: _CHANGE,
+    Code.PUT_KV_CONFIG: _CHANGE,
+    Code.DELETE_KV_CONFIG: _CHANGE,
+    Code.UPDATE_NAMESERVER_CONFIG: _CHANGE,
+    Code.GET_NAMESERVER_CONFIG: _cluster(Action.GET),
+}
+
+
+Access = Literal["changes", "report", "reads"]
+
+_IS_OWN: Final = "is the cluster's own user"
+_LOGIN: Final = "login"
+_NEEDS_OWN: Final = "it needs the cluster's own user"
+
+
+class UndecidedError(DLedgerError):
+    """A user lacks something, and may have got it just now: look again in a moment."""
+
+    definite = True
+
+
+@dataclass(slots=True)
+class _Login:
+    """What a connection has shown, and who that is by the users of one moment."""
+
+    name: str
+    nonce: str
+    signature: str
+    version: int = -1  # of the readers, when `reader` was found out
+    reader: Reader = EVERYTHING
+
+
+class Guard:
+    """Knows the cluster's own user, and the others as far as brokers have told of them."""
+
+    def __init__(self, credentials: Credentials, clock: Clock, access: Access = "changes") -> None:
+        """Takes what is known at the start.
+
+        Args:
+            credentials: The cluster's own user.
+            clock: For secrets that end, and for the audit log.
+            access: What takes a user: only changes; also reads; or those as well, but refusals are
+                only written down.
+        """
+        self._own = credentials
+        self._clock = clock
+        self._access = access
+        self._audit = Audit(clock)
+        self._readers = Readers()
+        self._is_deciding = False
+
+    # --- users ----------------------------------------------------------------------------------
+
+    def registered(self, group: str, *, has_users: bool | None, leads: bool) -> bool | None:
+        """Takes note of a registration; returns whether the group's users are known, if wanted."""
+        if self._access == "changes":
+            return None
+        return self._readers.registered(group, has_users=has_users, leads=leads)
+
+    def put_users(self, group: str, body: bytes | memoryview, *, leads: bool) -> None:
+        """Takes the users that a replica tells of.
+
+        Raises:
+            MalformedBodyError: It tells of none.
+            ConfigError: Their secrets were sealed by another key than this nameserver's.
+        """
+        from dledger.access.secret_encryption import unseal  # its library is large, and few need it
+
+        def opened(user: SharedUser) -> KnownUser:
+            held = [
+                (unseal(self._own.seal_key, user.name, sealed), until_ms)
+                for sealed, until_ms in user.secrets
+            ]
+            return KnownUser(tuple(held), user.is_super, user.rules)
+
+        users = {user.name: opened(user) for user in decode_users(body)}
+        self._readers.put(group, users, leads=leads)
+
+    def keep_only(self, groups: Collection[str]) -> None:
+        """Forgets the users of groups that are gone."""
+        self._readers.keep_only(groups)
+
+    # --- who ------------------------------------------------------------------------------------
+
+    def log_in(self, connection: Connection, command: Command) -> Mapping[str, object]:
+        """AUTHENTICATE: makes up a number, or takes the answer to it; returns the answer's fields.
+
+        Raises:
+            PermissionDeniedError: Somebody says to be the cluster's own user, and is not.
+        """
+        fields, context = command.ext, connection.context
+        name, signature = fields.get(ACCESS_KEY, ""), fields.get(SIGNATURE, "")
+        nonce = context.pop(NONCE, None)
+        if not name:
+            context[NONCE] = made = secrets.token_urlsafe(24)
+            return {NONCE: made}
+        context.pop(_IS_OWN, None)
+        context.pop(_LOGIN, None)
+        if name == self._own.access_key:
+            if not isinstance(nonce, str) or not answers_login(
+                self._own.secret_key, nonce, signature
+            ):
+                self._refuse(name, connection, command, "user or secret are wrong")
+            context[_IS_OWN] = True
+        elif isinstance(nonce, str):
+            context[_LOGIN] = _Login(name, nonce, signature)
+        return {}
+
+    def _is_own(self, connection: Connection, command: Command) -> bool:
+        fields = command.ext
+        return _IS_OWN in connection.context or (
+            fields.get(ACCESS_KEY) == self._own.access_key
+            and is_signed(self._own.secret_key, fields, command.body, version=command.version)
+        )
+
+    def _reader(self, connection: Connection, command: Command) -> Reader:
+        """Returns who asks; what a login has shown is kept until users change."""
+        context, fields = connection.context, command.ext
+        now_ms, readers = self._clock.wall_ms(), self._readers
+        name, source = fields.get(ACCESS_KEY, ""), connection.peer_host
+        if name:
+
+            def is_signer(secret: str) -> bool:
+                return is_signed(secret, fields, command.body, version=command.version)
+
+            return readers.reader(name, source, is_signer, now_ms)
+        login = context.get(_LOGIN)
+        if not isinstance(login, _Login):
+            return readers.reader("", source, lambda _secret: False, now_ms)
+        held = login.reader
+        is_old = login.version != readers.version or 0 < held.until_ms <= now_ms
+        if is_old:
+
+            def has_answered(secret: str) -> bool:
+                return answers_login(secret, login.nonce, login.signature)
+
+            login.reader = held = readers.reader(login.name, source, has_answered, now_ms)
+            login.version = readers.version
+        return held
+
+    # --- what -----------------------------------------------------------------------------------
+
+    def check(self, connection: Connection, command: Command) -> Reader:
+        """Returns who asks, if his request may pass.
+
+        Raises:
+            PermissionDeniedError: It may not.
+            FlowControlError: That is not known yet.
+            UndecidedError: It may not by what was known a moment ago.
+        """
+        right = RIGHTS[command.code]
+        if right is ANYBODY:
+            return EVERYTHING
+        if self._is_own(connection, command):
+            if right.is_closed and not right.is_quiet:
+                self._allowed(self._own.access_key, connection, command, right.text)
+            return EVERYTHING
+        if self._access == "changes" or right.servers_only:
+            if right.is_closed:
+                self._refuse(_name(connection, command), connection, command, _NEEDS_OWN)
+            return EVERYTHING
+        reader = self._reader(connection, command)
+        if right.need is not None:
+            need = right.need(command)
+            if not reader.may(need):
+                self._refuse_reader(reader, connection, command, str(need))
+            self._allowed(reader.name, connection, command, str(need))
+        elif not reader.is_user:
+            self._refuse_reader(reader, connection, command, "")
+        return reader
+
+    def require(
+        self, connection: Connection, command: Command, reader: Reader, *, allowed: bool, right: str
+    ) -> None:
+        """Returns if a handler may show something; where refusals are only reported, always.
+
+        Raises:
+            PermissionDeniedError: It may not.
+        """
+        if not allowed:
+            self._refuse_reader(reader, connection, command, right)
+
+    def shown_to(self, reader: Reader) -> Reader:
+        """Returns by whose rights lists are cut: nobody's where refusals are only reported."""
+        return reader if self._access == "reads" else EVERYTHING
+
+    @contextmanager
+    def deciding(self) -> Iterator[None]:
+        """Refuses for good what was undecided, while the block runs."""
+        self._is_deciding = True
+        try:
+            yield
+        finally:
+            self._is_deciding = False
+
+    def _refuse_reader(
+        self, reader: Reader, connection: Connection, command: Command, right: str
+    ) -> None:
+        if reader.name and not self._is_deciding and self._access == "reads":
+            raise UndecidedError
+        if reader.is_early and reader.name:
+            raise FlowControlError("no broker has sent its users yet; try again")
+        if not reader.name:
+            why = "no user is named; this nameserver needs one"
+        elif not reader.known:
+            why = "user or secret are wrong"
+        else:
+            what = RequestCode(command.code).name
+            text = f"user {shown_name(reader.name)} needs {right} for {what}"
+            self._refuse(reader.name, connection, command, f"it needs {right}", text)
+            return
+        self._refuse(reader.name, connection, command, why)
+
+    def _allowed(self, name: str, connection: Connection, command: Command, text: str) -> None:
+        self._audit.allowed(name, connection.peer_host, RequestCode(command.code).name, [text])
+
+    def _refuse(
+        self, name: str, connection: Connection, command: Command, why: str, text: str = ""
+    ) -> None:
+        passes = self._access == "report" and not RIGHTS[command.code].is_closed
+        what = RequestCode(command.code).name
+        self._audit.refused(name, connection.peer_host, what, why, passes=passes)
+        if not passes:
+            raise PermissionDeniedError(
+                text or f"{what} is refused for user {shown_name(name)}: {why}"
+            )
+
+
+def _name(connection: Connection, command: Command) -> str:
+    login = connection.context.get(_LOGIN)
+    return command.ext.get(ACCESS_KEY, "") or (login.name if isinstance(login, _Login) else "")

@@ -1,0 +1,454 @@
+"""Answers the requests of brokers, clients and admin tools from the route table.
+
+Runs on the server's event loop; nothing here waits, except that a changed key-value table is
+written to its file before the answer leaves.
+
+From the records of the wire to those of the route table, and back. Pure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+
+from dledger.clock import Clock
+from dledger.codes import LANGUAGE, RequestCode, ResponseCode
+from dledger.errors import (
+    DLedgerError,
+    InvalidParameterError,
+    PermissionDeniedError,
+    TopicNotFoundError,
+)
+from dledger.model import TopicConfig
+from dledger.remoting import bodies
+from dledger.remoting import nameserver_headers as headers
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import to_ext
+from dledger.remoting.server import Connection
+from nameserver.authorizer import Guard, UndecidedError
+from nameserver.kv_handlers import DONE, KeptKeyValues, Reply
+from nameserver.kv_store import KeyValueFile
+from nameserver.read_access import EVERYTHING, reader_of
+from nameserver.route_records import LEADER_ID, DataVersion, GroupRoute, Member, Registration
+from nameserver.route_table import RouteTable, address_is_valid
+
+logger = logging.getLogger(__name__)
+
+NAME_LENGTH_MAX = 255
+
+
+class BodyChecksumError(DLedgerError):
+    """A registration's body is not what was sent. Nothing was registered."""
+
+    definite = True
+    response_code = ResponseCode.SYSTEM_ERROR
+
+
+def check_name(field: str, name: str) -> None:
+    """Raises InvalidParameterError if nothing can have this name."""
+    if not name or len(name) > NAME_LENGTH_MAX or not name.isprintable():
+        raise InvalidParameterError(
+            f"{field} must have 1 to {NAME_LENGTH_MAX} printable characters"
+        )
+
+
+def check_address(address: str) -> None:
+    """Raises InvalidParameterError if no broker can be reached there."""
+    if not address_is_valid(address):
+        raise InvalidParameterError(f"brokerAddr must be host:port, not {address[:80]!r}")
+
+
+def to_version(version: bodies.DataVersion) -> DataVersion:
+    """Returns a version of topics as the route table has it."""
+    return DataVersion(
+        state_version=version.state_version,
+        timestamp_ms=version.timestamp_ms,
+        counter=version.counter,
+    )
+
+
+def broker_data(group: GroupRoute) -> bodies.BrokerData:
+    """Returns a broker group as clients get it."""
+    return bodies.BrokerData(
+        cluster=group.cluster, broker_name=group.broker_name, addresses=dict(group.addresses)
+    )
+
+
+def topic_configs(topic: str, queues: Sequence[bodies.QueueData]) -> dict[str, TopicConfig]:
+    """Returns what a route says of a topic, by broker name."""
+    return {
+        queue.broker_name: TopicConfig(
+            name=topic,
+            read_queue_count=queue.read_queue_count,
+            write_queue_count=queue.write_queue_count,
+            permission=queue.permission,
+            topic_flags=queue.topic_flags,
+        )
+        for queue in queues
+    }
+
+
+# In this time a nameserver hears of a user who was made or given a right just now.
+HEARD_S = 0.2
+_CRC_MASK = 0x7FFF_FFFF
+
+
+class NameserverProcessor:
+    """Dispatches requests by code; owns the route table and the key-value table."""
+
+    def __init__(
+        self,
+        routes: RouteTable,
+        clock: Clock,
+        *,
+        key_values: KeyValueFile | None = None,
+        settings: Mapping[str, str] | None = None,
+        guard: Guard | None = None,
+    ) -> None:
+        """Takes its parts.
+
+        Args:
+            routes: The table, normally empty.
+            clock: Monotonic time for expiry.
+            key_values: Where the key-value table is kept; `None` keeps it in memory only.
+            settings: What GET_NAMESERVER_CONFIG shows.
+            guard: Says who may change anything; `None`: everybody.
+        """
+        self._routes = routes
+        self._clock = clock
+        self._key_values = KeptKeyValues(key_values, guard)
+        self._settings = dict(settings or {})
+        self._guard = guard
+        routes.remember_wiped(self._key_values.write_wiped)
+        self._handlers: dict[int, Callable[[Connection, Command], Reply]] = {
+            RequestCode.AUTHENTICATE: self._log_in,
+            RequestCode.REGISTER_BROKER: self._register,
+            RequestCode.UNREGISTER_BROKER: self._unregister,
+            RequestCode.BROKER_HEARTBEAT: self._heartbeat,
+            RequestCode.QUERY_DATA_VERSION: self._query_data_version,
+            RequestCode.PUT_USERS: self._put_users,
+            RequestCode.GET_ROUTEINFO_BY_TOPIC: self._route,
+            RequestCode.GET_BROKER_CLUSTER_INFO: self._cluster_info,
+            RequestCode.GET_BROKER_MEMBER_GROUP: self._member_group,
+            RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER: self._all_topics,
+            RequestCode.GET_TOPICS_BY_CLUSTER: self._topics_by_cluster,
+            RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NAMESERVER: self._system_topics,
+            RequestCode.DELETE_TOPIC_IN_NAMESRV: self._delete_topic,
+            RequestCode.REGISTER_TOPIC_IN_NAMESRV: self._put_topic,
+            RequestCode.WIPE_WRITE_PERM_OF_BROKER: self._wipe_write,
+            RequestCode.ADD_WRITE_PERM_OF_BROKER: self._add_write,
+            RequestCode.PUT_KV_CONFIG: self._key_values.put,
+            RequestCode.GET_KV_CONFIG: self._key_values.get,
+            RequestCode.DELETE_KV_CONFIG: self._key_values.delete,
+            RequestCode.GET_KVLIST_BY_NAMESPACE: self._key_values.listed,
+            RequestCode.GET_NAMESERVER_CONFIG: self._get_settings,
+            RequestCode.UPDATE_NAMESERVER_CONFIG: self._update_settings,
+        }
+
+    # --- shell ----------------------------------------------------------------------------------
+
+    def handle(self, connection: Connection, command: Command) -> None:
+        """Answers one request; a user who lacks something, a moment later."""
+        try:
+            self._answer(connection, command)
+        except UndecidedError:
+            loop = asyncio.get_running_loop()
+            loop.call_later(HEARD_S, self._answer_for_good, connection, command)
+
+    def _answer_for_good(self, connection: Connection, command: Command) -> None:
+        if self._guard is not None:
+            with self._guard.deciding():
+                self._answer(connection, command)
+
+    def _answer(self, connection: Connection, command: Command) -> None:
+        handler = self._handlers.get(command.code)
+        if handler is None:
+            connection.reply(
+                command,
+                ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
+                remark=f" request type {command.code} not supported",
+            )
+            return
+        try:
+            if self._guard is not None:
+                command.asker = self._guard.check(connection, command)
+            ext, body = handler(connection, command)
+        except UndecidedError:
+            raise
+        except DLedgerError as error:
+            connection.reply_error(command, error)
+            return
+        connection.reply(command, ResponseCode.SUCCESS, ext=ext, body=body)
+
+    def connection_lost(self, connection: Connection) -> None:
+        """Removes at once what was registered on a connection that is gone."""
+        self._removed(self._routes.connection_lost(connection.id), "connection lost")
+
+    def expire(self) -> None:
+        """Removes replicas that have been silent for too long; to be called every few seconds."""
+        self._removed(self._routes.expire(self._now_ms()), "silent for too long")
+
+    def _log_in(self, connection: Connection, command: Command) -> Reply:
+        """Makes a connection its user's; where nobody is asked, the answer is empty."""
+        return (None if self._guard is None else self._guard.log_in(connection, command)), b""
+
+    # --- brokers --------------------------------------------------------------------------------
+
+    def _register(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.RegisterBrokerHeader)
+        check_name("brokerName", header.broker_name)
+        check_name("clusterName", header.cluster_name)
+        check_address(header.broker_address)
+        if header.broker_id < LEADER_ID:
+            raise InvalidParameterError(f"brokerId must be at least 0, not {header.broker_id}")
+        if header.shared_address:
+            check_address(header.shared_address)
+        if header.term < 0:
+            raise InvalidParameterError(f"dlTerm must be at least 0, not {header.term}")
+        if header.body_crc32 and header.body_crc32 != zlib.crc32(command.body) & _CRC_MASK:
+            raise BodyChecksumError("bodyCrc32 does not match the body")
+        body = bodies.decode_register_broker(command.body, compressed=header.compressed)
+        outcome = self._routes.register(
+            Registration(
+                cluster=header.cluster_name,
+                broker_name=header.broker_name,
+                broker_id=header.broker_id,
+                address=header.broker_address,
+                ha_address=header.ha_server_address,
+                term=header.term,
+                shared_address=header.shared_address,
+                life=header.life,
+                number=header.number,
+                connection_id=connection.id,
+                expiry_ms=header.heartbeat_timeout_ms,
+                topics=body.topics,
+                data_version=to_version(body.data_version),
+                since=None if body.since is None else to_version(body.since),
+                removed=body.removed,
+            ),
+            self._now_ms(),
+        )
+        self._key_values.remember_group(header.broker_name, header.cluster_name)
+        if outcome.is_new_member or outcome.is_new_leader:
+            logger.info(
+                "broker registered broker_name=%s broker_id=%d address=%s term=%d",
+                header.broker_name,
+                header.broker_id,
+                header.broker_address,
+                header.term,
+            )
+        response = headers.RegisterBrokerResponse(takes_changes=True)
+        if self._guard is not None:
+            leads = header.broker_id == LEADER_ID
+            response.knows_users = self._guard.registered(
+                header.broker_name, has_users=header.has_users, leads=leads
+            )
+        if header.broker_id != LEADER_ID:
+            response.master_address = outcome.leader_address
+            response.ha_server_address = outcome.leader_ha_address
+        return to_ext(response), self._key_values.order_topics()
+
+    def _unregister(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.UnregisterBrokerHeader)
+        if self._routes.unregister(
+            header.broker_name, header.broker_id, header.broker_address, header.life
+        ):
+            self._forget_users()
+            logger.info(
+                "broker unregistered broker_name=%s broker_id=%d address=%s",
+                header.broker_name,
+                header.broker_id,
+                header.broker_address,
+            )
+        return DONE
+
+    def _heartbeat(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.BrokerHeartbeatHeader)
+        self._routes.heartbeat(
+            header.broker_name, header.broker_address, connection.id, self._now_ms()
+        )
+        return DONE
+
+    def _query_data_version(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.QueryDataVersionHeader)
+        asked = to_version(bodies.decode_data_version(command.body or b"{}"))
+        known = self._routes.data_version(header.broker_name, header.broker_address)
+        self._routes.heartbeat(
+            header.broker_name, header.broker_address, connection.id, self._now_ms()
+        )
+        ext = to_ext(headers.QueryDataVersionResponse(changed=known != asked))
+        if known is None:
+            return ext, b""
+        return ext, bodies.encode_data_version(
+            bodies.DataVersion(
+                counter=known.counter,
+                state_version=known.state_version,
+                timestamp_ms=known.timestamp_ms,
+            )
+        )
+
+    def _put_users(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.PutUsersHeader)
+        group = self._routes.group(header.broker_name)
+        # Users that come late, on a connection that was given up, would undo later changes.
+        if group is None or not self._routes.is_heard_on(
+            header.broker_name, header.broker_address, connection.id
+        ):
+            raise InvalidParameterError(f"{header.broker_address} has to register first")
+        if self._guard is not None:
+            leads = group.addresses.get(LEADER_ID) == header.broker_address
+            self._guard.put_users(header.broker_name, command.body, leads=leads)
+        return DONE
+
+    # --- routes ---------------------------------------------------------------------------------
+
+    def _route(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.GetRouteHeader)
+        topic = header.topic
+        try:
+            route = self._routes.route(topic, own_addresses=header.own_addresses)
+        except TopicNotFoundError:
+            self._seen(connection, command, topic, ())
+            raise
+        groups = self._seen(connection, command, topic, route.groups)
+        if not groups:
+            raise TopicNotFoundError(f"No topic route info in name server for the topic: {topic}")
+        names = {group.broker_name for group in groups}
+        order = self._key_values.order_of(topic)
+        return None, bodies.encode_topic_route(
+            bodies.TopicRouteData(
+                broker_datas=[broker_data(group) for group in groups],
+                queue_datas=[
+                    bodies.QueueData(
+                        broker_name=name,
+                        read_queue_count=config.read_queue_count,
+                        write_queue_count=config.write_queue_count,
+                        permission=int(config.permission),
+                        topic_flags=config.topic_flags,
+                    )
+                    for name, config in route.topics.items()
+                    if name in names
+                ],
+                order_topic_conf=order,
+            )
+        )
+
+    def _seen(
+        self, connection: Connection, command: Command, topic: str, groups: Sequence[GroupRoute]
+    ) -> Sequence[GroupRoute]:
+        """Returns the groups in which whoever asks sees a topic.
+
+        Raises:
+            PermissionDeniedError: He has no right to it, whether or not there is such a topic.
+        """
+        guard, reader = self._guard, reader_of(command)
+        if guard is None:
+            return groups
+        seen = [group for group in groups if reader.sees(group.broker_name, group.cluster, topic)]
+        if seen:
+            return seen
+        if reader.is_early and reader.name:
+            return ()  # as before its group has registered
+        right = f"a right to Topic:{topic}"
+        guard.require(connection, command, reader, allowed=reader.has_right(topic), right=right)
+        reader = guard.shown_to(reader)
+        return [group for group in groups if reader.sees(group.broker_name, group.cluster, topic)]
+
+    def _cluster_info(self, connection: Connection, command: Command) -> Reply:
+        # RocketMQ's tools look for the addresses given here in the routes of topics.
+        groups = self._routes.groups(own_addresses=command.language == LANGUAGE)
+        return None, bodies.encode_cluster_info(
+            bodies.ClusterInfo(
+                brokers={group.broker_name: broker_data(group) for group in groups},
+                clusters=self._routes.clusters(),
+            )
+        )
+
+    def _member_group(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.GetBrokerMemberGroupHeader)
+        group = self._routes.group(header.broker_name)
+        if group is None:
+            group = GroupRoute(
+                cluster=header.cluster_name, broker_name=header.broker_name, addresses={}
+            )
+        return None, bodies.encode_broker_member_group(broker_data(group))
+
+    def _all_topics(self, connection: Connection, command: Command) -> Reply:
+        return None, bodies.encode_topic_list(self._topics(command))
+
+    def _topics_by_cluster(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.GetTopicsByClusterHeader)
+        return None, bodies.encode_topic_list(self._topics(command, header.cluster))
+
+    def _topics(self, command: Command, cluster: str | None = None) -> list[str]:
+        reader = reader_of(command)
+        if self._guard is None or self._guard.shown_to(reader) is EVERYTHING:
+            return self._routes.topics(cluster)
+        return self._routes.topics(cluster, reader.topics)
+
+    def _system_topics(self, connection: Connection, command: Command) -> Reply:
+        clusters = self._routes.clusters()
+        names = [*clusters, *(name for names in clusters.values() for name in names)]
+        groups = self._routes.groups()
+        address = next(iter(groups[0].addresses.values())) if groups else None
+        return None, bodies.encode_topic_list(names, address)
+
+    # --- administration -------------------------------------------------------------------------
+
+    def _delete_topic(self, connection: Connection, command: Command) -> Reply:
+        header = command.header(headers.DeleteTopicInNameserverHeader)
+        self._routes.delete_topic(header.topic, header.cluster_name or None)
+        # Or the next topic of this name would send its keys where this one had its queues.
+        is_gone = header.topic not in self._routes.topics()
+        if is_gone:
+            self._key_values.forget_order(header.topic)
+        return DONE
+
+    def _put_topic(self, connection: Connection, command: Command) -> Reply:
+        topic = command.header(headers.GetRouteHeader).topic
+        check_name("topic", topic)
+        route = bodies.decode_topic_route(command.body)
+        self._routes.put_topic(topic, topic_configs(topic, route.queue_datas))
+        return DONE
+
+    def _wipe_write(self, connection: Connection, command: Command) -> Reply:
+        name = command.header(headers.WritePermissionHeader).broker_name
+        count = self._routes.set_write_wiped(name, True)
+        self._key_values.keep_wiped(name, name in self._routes.write_wiped)
+        return to_ext(headers.WipeWritePermissionResponse(topic_count=count)), b""
+
+    def _add_write(self, connection: Connection, command: Command) -> Reply:
+        name = command.header(headers.WritePermissionHeader).broker_name
+        count = self._routes.set_write_wiped(name, False)
+        self._key_values.keep_wiped(name, name in self._routes.write_wiped)
+        return to_ext(headers.AddWritePermissionResponse(topic_count=count)), b""
+
+    def _get_settings(self, connection: Connection, command: Command) -> Reply:
+        text = "".join(f"{name}={value}\n" for name, value in self._settings.items())
+        return None, text.encode()
+
+    def _update_settings(self, connection: Connection, command: Command) -> Reply:
+        raise PermissionDeniedError("this nameserver takes its settings at start only")
+
+    # --- private --------------------------------------------------------------------------------
+
+    def _now_ms(self) -> int:
+        return int(self._clock.monotonic() * 1000)
+
+    def _forget_users(self) -> None:
+        if self._guard is not None:
+            self._guard.keep_only([group.broker_name for group in self._routes.groups()])
+
+    def _removed(self, removed: Sequence[Member], reason: str) -> None:
+        if removed:
+            self._forget_users()
+        for member in removed:
+            logger.warning(
+                "broker removed broker_name=%s broker_id=%d address=%s reason=%s",
+                member.broker_name,
+                member.broker_id,
+                member.address,
+                reason,
+            )

@@ -1,0 +1,142 @@
+"""The requests about key values, and what else the nameserver keeps among them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Final
+
+from dledger.access.policies import Kind
+from dledger.codes import BROKER_GROUPS_NAMESPACE, ORDER_TOPIC_NAMESPACE
+from dledger.errors import DLedgerError, NotFoundError
+from dledger.remoting import bodies
+from dledger.remoting import nameserver_headers as headers
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import to_ext
+from dledger.remoting.server import Connection
+from nameserver.authorizer import Guard
+from nameserver.kv_store import WRITE_WIPED_NAMESPACE, KeyValueFile, KeyValueTable
+from nameserver.read_access import SEE_ALL, reader_of
+
+logger = logging.getLogger(__name__)
+
+# What a handler answers with success: extension fields and body.
+Reply = tuple[Mapping[str, object] | None, bytes]
+DONE: Final[Reply] = (None, b"")
+# Which broker groups there are, every user may know.
+_FOR_ALL_USERS: Final = frozenset({BROKER_GROUPS_NAMESPACE, WRITE_WIPED_NAMESPACE})
+
+
+class KeptKeyValues:
+    """The table of key values and its file."""
+
+    def __init__(self, file: KeyValueFile | None, guard: Guard | None) -> None:
+        """Reads the file; without one the table is kept in memory only.
+
+        Raises:
+            ConfigError: The file cannot be used.
+        """
+        self._file = file
+        self._table = file.load() if file else KeyValueTable()
+        self._guard = guard
+
+    # --- requests -------------------------------------------------------------------------------
+
+    def put(self, connection: Connection, command: Command) -> Reply:
+        """PUT_KV_CONFIG."""
+        header = command.header(headers.PutKvConfigHeader)
+        self._table.put(header.namespace, header.key, header.value)
+        self._save()
+        return DONE
+
+    def get(self, connection: Connection, command: Command) -> Reply:
+        """GET_KV_CONFIG."""
+        header = command.header(headers.GetKvConfigHeader)
+        if header.namespace == ORDER_TOPIC_NAMESPACE:
+            reader = reader_of(command)
+            allowed = reader.has_right(header.key) and not reader.is_early
+            self._require(connection, command, f"a right to {Kind.TOPIC}:{header.key}", allowed)
+        else:
+            self._require_namespace(connection, command, header.namespace)
+        value = self._table.get(header.namespace, header.key)
+        return to_ext(headers.GetKvConfigResponse(value=value)), b""
+
+    def delete(self, connection: Connection, command: Command) -> Reply:
+        """DELETE_KV_CONFIG."""
+        header = command.header(headers.DeleteKvConfigHeader)
+        if self._table.delete(header.namespace, header.key):
+            self._save()
+        return DONE
+
+    def listed(self, connection: Connection, command: Command) -> Reply:
+        """GET_KVLIST_BY_NAMESPACE."""
+        namespace = command.header(headers.GetKvListHeader).namespace
+        if namespace != ORDER_TOPIC_NAMESPACE:
+            self._require_namespace(connection, command, namespace)
+            return None, bodies.encode_kv_table(self._table.namespace(namespace))
+        reader = reader_of(command)
+        if self._guard is not None:
+            reader = self._guard.shown_to(reader)
+        self._require(connection, command, "to be known", not reader.is_early)
+        orders = self._table.tables().get(namespace, {})
+        found = {topic: value for topic, value in orders.items() if reader.has_right(topic)}
+        if not found:
+            raise NotFoundError(f"No config item, Namespace: {namespace}")
+        return None, bodies.encode_kv_table(found)
+
+    def _require_namespace(self, connection: Connection, command: Command, name: str) -> None:
+        reader = reader_of(command)
+        allowed = name in _FOR_ALL_USERS or not reader.closed or reader.may(SEE_ALL)
+        allowed = allowed and not reader.is_early  # the table outlives what brokers have told
+        self._require(connection, command, str(SEE_ALL), allowed)
+
+    def _require(self, connection: Connection, command: Command, right: str, allowed: bool) -> None:
+        if self._guard is not None:
+            reader = reader_of(command)
+            self._guard.require(connection, command, reader, allowed=allowed, right=right)
+
+    # --- what the nameserver itself keeps -------------------------------------------------------
+
+    @property
+    def write_wiped(self) -> Mapping[str, str]:
+        """The broker groups whose write permission was wiped."""
+        return self._table.tables().get(WRITE_WIPED_NAMESPACE, {})
+
+    def order_topics(self) -> bytes:
+        """Returns the orders of all topics, as brokers get them; nothing if there are none."""
+        table = self._table.tables().get(ORDER_TOPIC_NAMESPACE)
+        return bodies.encode_kv_table(table) if table else b""
+
+    def order_of(self, topic: str) -> str:
+        """Returns the order of a topic's queues, empty if it has none."""
+        return self._table.find(ORDER_TOPIC_NAMESPACE, topic) or ""
+
+    def forget_order(self, topic: str) -> None:
+        """Removes the order of a topic that is gone."""
+        if self._table.delete(ORDER_TOPIC_NAMESPACE, topic):
+            self._save()
+
+    def keep_wiped(self, broker_name: str, is_wiped: bool) -> None:
+        """Writes down whether a group's write permission is wiped, so that a restart knows."""
+        if is_wiped:
+            self._table.put(WRITE_WIPED_NAMESPACE, broker_name, "true")
+        elif not self._table.delete(WRITE_WIPED_NAMESPACE, broker_name):
+            return
+        self._save()
+
+    def remember_group(self, broker_name: str, cluster: str) -> None:
+        """Writes down that there is such a broker group, for who asks while it is down.
+
+        A registration is worth more than this: it does not fail because of it.
+        """
+        if self._table.find(BROKER_GROUPS_NAMESPACE, broker_name) == cluster:
+            return
+        try:
+            self._table.put(BROKER_GROUPS_NAMESPACE, broker_name, cluster)
+            self._save()
+        except DLedgerError as error:
+            logger.warning("broker group not noted broker_name=%s error=%s", broker_name, error)
+
+    def _save(self) -> None:
+        if self._file is not None:
+            self._file.save(self._table)

@@ -1,0 +1,116 @@
+"""The state mark: records whether the LMDB environment can be trusted at the next start.
+
+The environment is written without syncing, so it is consistent only in the page cache. The cache
+survives a killed process. It does not survive a reboot, or a volume that is cut off and mounted
+again: the disk may then hold pages of different ages. While the environment is in use, the mark
+holds the id of the page cache (`page_cache_id`). After a sync and a close it says `clean`. An
+environment is trusted if its mark is clean or has the current id.
+
+Layout: UTF-8 text, one field a line, the last one a CRC-32 of all before it:
+
+    dledger-state 1
+    boot_id <page cache id>
+    clean 0|1
+    crc <8 hex digits>
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import zlib
+from pathlib import Path
+from typing import NamedTuple
+
+from store.durable_io import open_file, sync_directory, sync_file
+
+_HEAD = "dledger-state 1"
+_BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
+_SYSFS = Path("/sys")
+_FILE_SYSTEMS = ("ext4", "xfs")
+_KERNEL_MIN = (4, 14)  # older kernels reuse sysfs inode numbers at once
+_MARK_BYTES_MAX = 4096
+
+
+class CleanMark(NamedTuple):
+    """The page cache that last held the environment, and whether it was synced and closed."""
+
+    cache_id: str
+    clean: bool
+
+    def trusts(self, cache_id: str) -> bool:
+        """Returns whether the environment is intact, given the current page cache id.
+
+        An unknown (empty) id matches nothing: only a clean mark is trusted then.
+        """
+        return self.clean or (bool(cache_id) and self.cache_id == cache_id)
+
+
+def page_cache_id(directory: Path) -> str:
+    """Returns an id that changes at every boot and every new mount of a directory's file system.
+
+    ext4 and XFS create /sys/fs/TYPE/DEVICE when they load a superblock and remove it when they
+    drop the superblock with its page cache. The inode number of that entry therefore identifies
+    the cache. A mount id does not: it also changes with every new container or systemd service.
+
+    Returns:
+        The id, or "" if it is unknown: another file system, no sysfs, or an old kernel.
+    """
+    if tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < _KERNEL_MIN:
+        return ""
+    try:
+        boot_id = _BOOT_ID_PATH.read_text(encoding="ascii").strip()
+        device = directory.stat().st_dev
+        name = (_SYSFS / f"dev/block/{os.major(device)}:{os.minor(device)}").readlink().name
+        for file_system in _FILE_SYSTEMS:
+            entry = _SYSFS / "fs" / file_system / name
+            if boot_id and entry.exists():
+                return f"{boot_id}/{entry.stat().st_ino}"
+    except OSError:
+        return ""
+    return ""
+
+
+def encode_mark(mark: CleanMark) -> bytes:
+    """Returns the mark as stored."""
+    text = f"{_HEAD}\nboot_id {mark.cache_id}\nclean {int(mark.clean)}\n".encode()
+    return text + b"crc %08x\n" % zlib.crc32(text)
+
+
+def decode_mark(data: bytes) -> CleanMark | None:
+    """Returns the mark, or None if the bytes are not one."""
+    text, separator, crc = data.rpartition(b"crc ")
+    if not separator or crc != b"%08x\n" % zlib.crc32(text):
+        return None
+    head, boot_id, clean, *_ = (*text.decode("utf-8", "replace").split("\n"), "", "", "")
+    if head != _HEAD or not boot_id.startswith("boot_id ") or clean not in ("clean 0", "clean 1"):
+        return None
+    return CleanMark(boot_id.removeprefix("boot_id "), clean == "clean 1")
+
+
+def read_mark(path: Path) -> CleanMark | None:
+    """Returns the mark in a file, or None if there is none or it is damaged."""
+    try:
+        with path.open("rb") as file:
+            return decode_mark(file.read(_MARK_BYTES_MAX))
+    except FileNotFoundError:
+        return None
+
+
+def write_mark(path: Path, mark: CleanMark) -> None:
+    """Overwrites the mark in a file, for which a full disk needs no room.
+
+    Durability: synced on return; a crash leaves the old mark, the new one, or one that is damaged
+    and therefore not trusted.
+    """
+    data = encode_mark(mark)
+    is_new = not path.exists()
+    descriptor = open_file(path, os.O_RDWR | os.O_CREAT)
+    try:
+        os.pwrite(descriptor, data, 0)
+        os.ftruncate(descriptor, len(data))
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+    if is_new:
+        sync_directory(path.parent)

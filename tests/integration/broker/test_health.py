@@ -1,0 +1,77 @@
+"""Who asks a replica whether it can be relied on gets an honest answer."""
+
+import asyncio
+
+import pytest
+
+from broker.cluster.peer_status import PeerQuestions
+from broker.monitoring import health
+from broker.monitoring.health import Health
+from broker.monitoring.metrics_server import MetricsServer
+from dledger.remoting.client import RemotingClient
+from tests.integration.broker.test_metrics import http
+from tests.support.brokers import TestClient as Client
+from tests.support.brokers import broker_group, serving_leader
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+
+class Asked:
+    """The health of a broker, asked over HTTP."""
+
+    def __init__(self, broker):
+        self.client = RemotingClient()
+        context = broker._parts.context
+        questions = PeerQuestions(self.client, context.address_of)
+        self.server = MetricsServer(list, Health(context, questions).why_not_ready)
+
+    async def __aenter__(self):
+        await self.server.start("127.0.0.1", 0)
+        return self
+
+    async def __aexit__(self, *exc):
+        await self.server.stop()
+        await self.client.close()
+
+    async def get(self, path):
+        head, body = await http(self.server.port, b"GET %s HTTP/1.1\r\n\r\n" % path)
+        return head[9:12], body.strip()
+
+
+def test_ready_is_who_votes_has_a_leader_and_has_caught_up(tmp_path, monkeypatch):
+    monkeypatch.setattr(health, "CATCH_UP_S", 0.2)
+
+    async def run():
+        async with broker_group(tmp_path) as brokers:
+            leader = await serving_leader(brokers)
+            left, other = (broker for broker in brokers.values() if broker is not leader)
+            async with Asked(leader) as at_leader, Asked(left) as asked:
+                for each in (at_leader, asked):
+                    assert await each.get(b"/live") == ("200", "alive")
+
+                    async def ready(each=each):
+                        return await each.get(b"/ready") == ("200", "ready")
+
+                    await until(ready, "ready")
+                # It gets entries, but does not apply them: a disk without room for the state.
+                monkeypatch.setattr(left.raft, "apply", lambda _entries: False)
+                client = Client(leader.address)
+                await client.create_topic("t", queues=1)
+                await client.close()
+                status, why = await asked.get(b"/ready")
+                assert status == "503"
+                assert f"behind the leader {leader.config.replica_id}" in why
+                monkeypatch.undo()
+                await until(lambda: left.raft.applied_index == leader.raft.applied_index, "all")
+                for each in (leader, other):
+                    await each.stop()
+                    del brokers[each.config.replica_id]
+
+                async def alone():
+                    return await asked.get(b"/ready") == ("503", "the group has no leader")
+
+                await until(alone, "it says that there is no leader")
+                assert await asked.get(b"/live") == ("200", "alive")
+
+    asyncio.run(run())

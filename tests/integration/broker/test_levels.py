@@ -1,0 +1,65 @@
+"""A group uses what is new in a program once all of its replicas run it."""
+
+import asyncio
+
+import pytest
+
+from broker.admin import users
+from broker.cluster import raft_setup
+from broker.replicated import feature_levels
+from dledger.access.credentials import make_credentials, write_credentials
+from dledger.codes import RequestCode as Code
+from dledger.errors import StoreError
+from tests.integration.access.test_access import SigningClient
+from tests.support.brokers import broker_group, serving_leader
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+
+async def test_a_group_of_one_program_uses_all_of_it(tmp_path):
+    async with broker_group(tmp_path) as brokers:
+        await until(
+            lambda: {b.store.level for b in brokers.values()} == {feature_levels.NEWEST},
+            "the level is raised everywhere",
+        )
+
+
+def test_one_older_program_keeps_the_group_at_its_level(tmp_path, monkeypatch):
+    credentials = make_credentials("root")
+    write_credentials(tmp_path / "own.toml", credentials)
+    access = {"credentials": str(tmp_path / "own.toml")}
+
+    async def main():
+        async with broker_group(tmp_path, access=access) as brokers:
+            leader = await serving_leader(brokers)
+            others = [b for b in brokers.values() if b is not leader]
+            await until(
+                lambda: set(leader.raft._levels) == {b.config.replica_id for b in others},
+                "both have said hello",
+            )
+            assert leader.raft.group_level == 0
+            await asyncio.sleep(3 * raft_setup.LEVEL_CHECK_S)
+            assert {b.store.level for b in brokers.values()} == {0}
+            root = SigningClient(leader.address, "root", credentials.secret_key)
+            user = b'{"password": "a secret of ann"}'
+            refused = await root.call(Code.AUTH_CREATE_USER, {"username": "ann"}, user)
+            assert f"all replicas run this version: upgrade or start {made[0]}" in refused.remark
+            await root.close()
+
+    made = []
+    real = raft_setup.RaftNode
+
+    def first_is_older(**arguments):
+        made.append(arguments["replica_id"])
+        return real(**{**arguments, "level": 0 if len(made) == 1 else arguments["level"]})
+
+    monkeypatch.setattr(raft_setup, "RaftNode", first_is_older)
+    monkeypatch.setattr(users, "LEVEL_WAIT_S", 0.2)
+    asyncio.run(main())
+
+
+def test_a_program_stops_at_what_only_a_newer_one_understands():
+    feature_levels.check_level(feature_levels.NEWEST)
+    with pytest.raises(StoreError, match="a newer program has written here"):
+        feature_levels.check_level(feature_levels.NEWEST + 1)

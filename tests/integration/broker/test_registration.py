@@ -1,0 +1,150 @@
+"""What a broker tells nameservers, counted in requests and bytes."""
+
+import asyncio
+import contextlib
+import time
+
+import pytest
+
+from dledger.codes import RequestCode
+from nameserver.server import NameserverConfig, NameserverServer
+from tests.support.brokers import TestClient, single_broker
+from tests.support.ports import free_ports
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+RATE = 20_000
+
+
+class Counted(NameserverServer):
+    """A nameserver that notes the size of each registration."""
+
+    def __init__(self, port, *, takes_changes=True):
+        super().__init__(NameserverConfig(port=port))
+        self.sizes, self.numbers = [], []
+        self._takes_changes = takes_changes
+        self._handle, self.processor.handle = self.processor.handle, self._note
+
+    def _note(self, connection, command):
+        if command.code == RequestCode.REGISTER_BROKER:
+            self.sizes.append(len(command.body))
+            self.numbers.append((command.ext["dlLife"], int(command.ext["dlNumber"])))
+            if not self._takes_changes:
+                command = _Older(connection, command)
+                connection = command
+        self._handle(connection, command)
+
+    def topics(self):
+        return set(self.processor._routes.topics())
+
+
+class _Older:
+    """A registration at a nameserver that does not say that it takes changes."""
+
+    def __init__(self, connection, command):
+        self._connection, self._command = connection, command
+        self.id = connection.id
+
+    def __getattr__(self, name):
+        return getattr(self._command, name)
+
+    def reply(self, _command, code=0, ext=None, remark=None, body=b""):
+        ext = {name: value for name, value in (ext or {}).items() if name != "dlTakesChanges"}
+        self._connection.reply(self._command, code, ext, remark, body)
+
+
+@contextlib.asynccontextmanager
+async def registered(directory, timing=None, **options):
+    (port,) = free_ports(1)
+    nameserver = Counted(port, **options)
+    await nameserver.start()
+    address = f"127.0.0.1:{port}"
+    try:
+        async with single_broker(directory, nameservers=[address], timing=timing) as (
+            broker,
+            client,
+        ):
+            await until(lambda: "TBW102" in nameserver.topics(), "the broker is registered")
+            yield nameserver, broker, client
+    finally:
+        await nameserver.stop()
+
+
+def test_a_new_topic_costs_the_same_however_many_there_are(tmp_path):
+    async def run():
+        async with registered(tmp_path) as (nameserver, broker, client):
+            names = {f"topic-{number}" for number in range(200)}
+            await asyncio.gather(*(client.create_topic(name, 1) for name in names))
+            await until(lambda: names <= nameserver.topics(), "all are known")
+            assert sum(nameserver.sizes) < 200 * 1000
+            nameserver.sizes.clear()
+            await client.create_topic("another", 1)
+            await until(lambda: "another" in nameserver.topics(), "it is known")
+            await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "another"})
+            await until(lambda: "another" not in nameserver.topics(), "it is gone")
+            assert max(nameserver.sizes) < 1000
+            assert nameserver.topics() == set(broker.store.topics)
+
+    asyncio.run(run())
+
+
+async def test_registrations_are_numbered_and_a_goodbye_counts(tmp_path):
+    (port,) = free_ports(1)
+    nameserver = Counted(port)
+    nameserver.processor.connection_lost = lambda _connection: None
+    await nameserver.start()
+    try:
+        async with single_broker(tmp_path, nameservers=[f"127.0.0.1:{port}"]) as (_, client):
+            await client.create_topic("t", 1)
+            await until(lambda: "t" in nameserver.topics(), "it is known")
+        assert nameserver.topics() == set()
+    finally:
+        await nameserver.stop()
+    lives, numbers = zip(*nameserver.numbers, strict=True)
+    assert len(set(lives) - {"0"}) == 1
+    assert list(numbers) == sorted(set(numbers))
+
+
+def test_a_nameserver_that_has_lost_the_topics_gets_them_all(tmp_path):
+    async def run():
+        async with registered(tmp_path) as (nameserver, broker, client):
+            await client.create_topic("t", 1)
+            await until(lambda: "t" in nameserver.topics(), "it is known")
+            nameserver.processor._routes.unregister("broker-a", 0, broker.address)
+            assert nameserver.topics() == set()
+            await client.create_topic("u", 1)
+            await until(lambda: nameserver.topics() == set(broker.store.topics), "all are")
+
+    asyncio.run(run())
+
+
+async def test_a_topic_that_is_made_anew_before_nameservers_delete_it_keeps_its_route(tmp_path):
+    async with registered(tmp_path, {"register_interval_s": 0.2}) as (nameserver, _, client):
+        await client.create_topic("t", 1)
+        await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})
+        await client.send("t", b"of a producer that still runs")
+        await client.create_topic("later", 1)
+        await until(lambda: {"t", "later"} <= nameserver.topics(), "it is known again")
+        admin = TestClient(f"127.0.0.1:{nameserver.port}")
+        assert (await admin.call(RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": "t"})).code == 0
+        await admin.close()
+        await until(lambda: "t" in nameserver.topics(), "the broker's word counts")
+        nameserver.sizes.clear()
+        await until(lambda: len(nameserver.sizes) >= 2, "it registers on")
+        assert max(nameserver.sizes) < 1000, "only changes, as before"
+
+
+def test_one_that_takes_no_changes_gets_all_but_seldom(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.cluster.registration.FULL_BYTES_PER_S", RATE)
+
+    async def run():
+        async with registered(tmp_path, takes_changes=False) as (nameserver, _broker, client):
+            before, begin = len(nameserver.sizes), time.monotonic()
+            for number in range(20):
+                await client.create_topic(f"topic-{number}", 1)
+            await until(lambda: "topic-19" in nameserver.topics(), "all are known")
+            assert min(nameserver.sizes[before:]) > 1000
+            assert sum(nameserver.sizes[before:-1]) < RATE * (time.monotonic() - begin)
+
+    asyncio.run(run())

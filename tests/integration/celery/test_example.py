@@ -1,0 +1,21 @@
+"""The example shop sells. Has a file of its own: workers of one process share an event loop."""
+
+import runpy
+from pathlib import Path
+from types import SimpleNamespace
+
+from dledger.testing import LocalCluster
+from tests.support.celery_workers import start_worker
+
+SHOP = Path(__file__).resolve().parents[3] / "examples" / "celery" / "shop.py"
+
+
+def test_the_example_shop_sells(monkeypatch):
+    with LocalCluster(replicas=1) as cluster:
+        monkeypatch.setenv("SHOP_BROKER", f"dledger://{cluster.nameserver}/shop")
+        shop = SimpleNamespace(**runpy.run_path(str(SHOP)))
+        declined = iter([True])
+        monkeypatch.setattr("random.random", lambda: 0.1 if next(declined, False) else 0.9)
+        with start_worker(shop.app):
+            assert shop.buy(7, 1999) == "order 7 is paid (19.99) and on its way"
+        shop.app.close()

@@ -1,0 +1,192 @@
+"""Plans and processes on a running cluster: its plan, its leader before a stop, who is down."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.cluster.plan import ClusterPlan
+from cli.cluster import LocalCluster
+from cli.cluster.layout import ClusterSpec
+from cli.cluster.plan_host import HostPart, describe_leader
+from cli.cluster.status import GroupStatus, ReplicaStatus
+from cli.cluster.supervisor import ProcessPlan
+from cli.main import run
+from dledger.clock import ManualClock
+from dledger.config import build_config
+from tests.support.ports import free_port_base
+from tests.support.process_cluster import registered, wait_leader
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    spec = ClusterSpec(port_base=free_port_base(12), settings={"store": {"retention_hours": 5.0}})
+    with LocalCluster(tmp_path_factory.mktemp("plans") / "cluster", spec) as started:
+        yield started
+
+
+def test_a_cluster_without_a_plan_prints_one(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    assert run(["cluster", "show", "--nameserver", cluster.nameserver]) == 0
+    text = capsys.readouterr().out
+    (tmp_path / "plan.toml").write_text(text)
+    assert run(["cluster", "show", "--cluster", str(tmp_path / "plan.toml"), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out) == tomllib.loads(text)
+    plan = build_config(ClusterPlan, tomllib.loads(text))
+    assert plan.nameserver_addresses == cluster.nameserver
+    assert plan.data_directory == cluster.directory
+    for _, place in cluster.layout.replicas():
+        config = plan.config(plan.replica(place.id))
+        assert (config.replica.address, config.replica.raft_address) == (
+            place.address,
+            place.raft_address,
+        )
+        assert config.store.retention_hours == 5.0
+
+
+def test_settings_of_a_running_group_are_changed_and_reset(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    where = ["--nameserver", cluster.nameserver]
+
+    def held() -> set[str]:
+        capsys.readouterr()
+        assert run(["config", "show", "--json", *where]) == 0
+        shown = json.loads(capsys.readouterr().out)
+        return {settings["store.retention_hours"] for settings in shown.values()}
+
+    assert run(["config", "set", "store.retention_hours=2d", *where]) == 0
+    assert held() == {"48.0"}
+    assert run(["config", "set", "store.retention_hours=default", *where]) == 0
+    assert held() == {"5.0"}
+    assert run(["config", "set", "store.flush=async", *where]) == 1
+    assert "cannot be changed while" in capsys.readouterr().err
+
+
+def test_the_leadership_goes_only_from_who_has_it(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["group", "transfer-leader", "broker-a", "--nameserver", cluster.nameserver]
+    leader = wait_leader(cluster)
+    other = next(place.id for _, place in cluster.layout.replicas() if place.id != leader)
+    assert run([*command, "--from", other]) == 0
+    assert f"led by {leader}" in capsys.readouterr().out
+    assert cluster.leader() == leader
+    # Again if a busy machine took too long for it.
+    wait_until(lambda: run([*command, "--from", leader]) == 0)
+    wait_until(lambda: cluster.leader() not in (None, leader))
+
+
+def test_who_is_down_is_shown_although_no_nameserver_knows_it(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    leader = wait_leader(cluster)
+    left = next(place.id for _, place in cluster.layout.replicas() if place.id != leader)
+    cluster.kill(left)
+
+    def shown() -> dict[str, bool]:
+        capsys.readouterr()
+        # 4: while nobody leads
+        assert run(["status", "--nameserver", cluster.nameserver, "--json"]) in (0, 4)
+        [group] = json.loads(capsys.readouterr().out)["groups"]
+        return {replica["id"]: replica["alive"] for replica in group["replicas"]}
+
+    try:
+        wait_until(lambda: len(registered(cluster)) == 2)
+        ids = {place.id for _, place in cluster.layout.replicas()}
+        wait_until(lambda: shown() == {name: name != left for name in ids})
+    finally:
+        cluster.start_one(left)
+
+
+def test_who_was_removed_says_that_another_start_does_not_help(
+    cluster: LocalCluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """systemd would start it again and again. And no plan that still names it brings it back."""
+    capsys.readouterr()
+    assert run(["cluster", "show", "--nameserver", cluster.nameserver]) == 0
+    (tmp_path / "dledger.toml").write_text(capsys.readouterr().out)
+    leader = wait_leader(cluster)
+    gone = next(place.id for _, place in cluster.layout.replicas() if place.id != leader)
+    pid = cluster.pid(gone)
+    assert pid is not None
+    command = ["group", "remove-replica", "broker-a", gone, "--nameserver", cluster.nameserver]
+    assert run(command) == 0
+    wait_until(lambda: cluster._supervisor.exit_code(pid) == 3)
+    assert cluster.start_one(gone) != pid
+    wait_until(lambda: "cannot start" in cluster.failures().get(gone, ""))
+    monkeypatch.chdir(tmp_path)
+
+    def shown() -> list[str]:
+        capsys.readouterr()
+        assert run(["status", "--json"]) in (0, 4)  # 4: while nobody leads
+        [group] = json.loads(capsys.readouterr().out)["groups"]
+        return [replica["id"] for replica in group["replicas"]]
+
+    wait_until(lambda: gone not in shown())
+    assert len(shown()) == 2
+
+
+def test_what_ends_is_started_again_after_a_pause(tmp_path: Path) -> None:
+    home = tmp_path / "nameserver-0"
+    process = ProcessPlan(
+        name="nameserver-0",
+        module="nameserver",
+        arguments=("--listen", "127.0.0.1:0", "--data", str(home)),
+        marker=str(home),
+        directory=home,
+    )
+    clock, said = ManualClock(), list[str]()
+    part = HostPart([process], clock)
+    assert part.start() == ["nameserver-0"]
+    assert part.start() == []
+    try:
+        os.kill(int((home / "pid").read_text()), signal.SIGKILL)
+        wait_until(lambda: bool(part.failures()))
+        assert part.look(said.append)
+        assert part.failures()
+        clock.advance(1.0)
+        assert part.look(said.append)
+        assert not part.failures()
+        assert [line.partition(";")[0] for line in said] == [
+            "nameserver-0 was killed by SIGKILL",
+            "nameserver-0 was started again",
+        ]
+    finally:
+        part.stop(10)
+
+
+def replica(number: int, *, answers: bool) -> ReplicaStatus:
+    return ReplicaStatus(
+        id=f"r{number}",
+        role="follower" if answers else None,
+        address=f"h{number}:1",
+        raft_address=f"h{number}:2",
+        pid=None,
+        alive=answers,
+    )
+
+
+@pytest.mark.parametrize(
+    ("answering", "text"),
+    [
+        ((), "still starting on this host: r0"),
+        ((0,), "no answer from r1 (h1:1) and r2 (h2:1)"),
+        ((0, 1), "whether they reach each other at h0:2, h1:2, h2:2"),
+    ],
+)
+def test_why_nobody_leads_yet(answering: tuple[int, ...], text: str) -> None:
+    replicas = tuple(replica(number, answers=number in answering) for number in range(3))
+    group = GroupStatus(name="broker-a", term=1, leader=None, replicas=replicas)
+    assert text in describe_leader(group, {"r0"})

@@ -1,0 +1,45 @@
+"""The command line's admin client leaves out broker groups that do not serve, and says why."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dledger.client.admin import partial_cluster
+from dledger.errors import ConnectFailedError
+from tests.support.fake_cluster import FakeCluster
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+
+def test_groups_that_do_not_serve_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(partial_cluster, "_PATIENCE_S", 0.3)
+
+    async def main() -> None:
+        names = ("serves", "dead", "leaderless")
+        async with (
+            FakeCluster(group_names=names) as cluster,
+            partial_cluster.PartialAdmin(nameserver=cluster.nameserver) as admin,
+        ):
+            cluster.create_topic("t", 2)
+            assert await admin.look() == {}
+            dead = cluster.groups["dead"]
+            cluster.stale_leader["dead"] = dead.replicas[0].address
+            for replica in dead.replicas:
+                await replica.kill()
+            cluster.groups["leaderless"].leader = None
+            assert await admin.look() == {
+                "dead": "none of its replicas answers",
+                "leaderless": "nobody leads it",
+            }
+            assert {queue.broker_name for queue in await admin.queues("t")} == {"serves"}
+            assert list((await admin.cluster()).brokers) == ["serves"]
+            await admin.create_topic("new", queue_count=1)
+            assert "new" in cluster.groups["serves"].topics
+            cluster.groups["serves"].leader = None
+            await admin.look()
+            with pytest.raises(ConnectFailedError, match="no broker group serves"):
+                await admin.create_topic("newer")
+
+    asyncio.run(main())

@@ -1,0 +1,103 @@
+"""Replicas that come back at other addresses are found, and the group learns where they are."""
+
+import asyncio
+
+import pytest
+
+from tests.integration.broker.test_group import bodies
+from tests.support.brokers import (
+    SeenBroker,
+    TestClient,
+    config_for,
+    have_lead,
+    replica_entries,
+    serving_leader,
+)
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+
+async def start(directory, entries, *ids):
+    """Starts replicas whose files all say the same."""
+    brokers = {}
+    for replica_id in ids or [entry["id"] for entry in entries]:
+        brokers[replica_id] = SeenBroker(config_for(directory, replica_id, entries))
+        await brokers[replica_id].start()
+    return brokers
+
+
+async def stop(brokers):
+    await asyncio.gather(*(broker.stop() for broker in brokers.values()))
+
+
+def places(broker):
+    members = broker.raft.committed_configuration.members
+    return {member.id: (member.address, member.raft_address) for member in members}
+
+
+async def settle(brokers, entries):
+    """Waits until every replica knows every address."""
+    expected = {entry["id"]: (entry["address"], entry["raft_address"]) for entry in entries}
+    for broker in brokers.values():
+        await until(lambda broker=broker: places(broker) == expected, "the addresses are known", 20)
+
+
+async def test_a_replica_comes_back_elsewhere_and_deposes_nobody(tmp_path):
+    entries = replica_entries(3)
+    brokers = await start(tmp_path, entries)
+    leader = await serving_leader(brokers)
+    client = TestClient(leader.address)
+    assert (await client.send("t", b"before")).code == 0
+    term = leader.raft.term
+    gone = next(name for name, broker in brokers.items() if broker is not leader)
+    await brokers.pop(gone).stop()
+    # Its own file says where it is now; nobody has edited those of the others.
+    number = [entry["id"] for entry in entries].index(gone)
+    moved = list(entries)
+    moved[number] = {**replica_entries(1)[0], "id": gone}
+    brokers |= await start(tmp_path, moved, gone)
+    await settle(brokers, moved)
+    assert (leader.raft.is_serving, leader.raft.term) == (True, term)
+    assert (await client.send("t", b"after")).code == 0
+    back = TestClient(moved[number]["address"])
+
+    async def has_all():
+        return bodies(await back.pull("t")) == [b"before", b"after"]
+
+    await until(has_all, "it has what was sent meanwhile")
+    # Followers pass requests on to where the leader is by now.
+    await have_lead(brokers, gone)
+    assert (await client.send("t", b"passed on")).code == 0
+    await client.close()
+    await back.close()
+    await stop(brokers)
+
+
+async def test_a_group_that_has_changed_moves_as_a_whole(tmp_path):
+    entries = replica_entries(3)
+    brokers = await start(tmp_path, entries)
+    leader = await serving_leader(brokers)
+    client = TestClient(leader.address)
+    assert (await client.send("t", b"kept")).code == 0
+    follower = next(name for name, broker in brokers.items() if broker is not leader)
+    await until(
+        lambda: all(peer["connected"] for peer in leader.raft.peer_progress().values()),
+        "the leader reaches both: no change would leave it alone",
+    )
+    changed = await leader.raft.changes.remove(follower)
+    assert changed.index
+    await until(lambda: brokers[follower].failure, "it learns that it was removed")
+    await stop(brokers)
+    await client.close()
+    # From now on the log says who belongs to the group, and says so with old addresses.
+    moved = replica_entries(3)
+    left = [entry["id"] for entry in entries if entry["id"] != follower]
+    brokers = await start(tmp_path, moved, *left)
+    leader = await serving_leader(brokers)
+    await settle(brokers, [entry for entry in moved if entry["id"] in left])
+    client = TestClient(leader.address)
+    assert bodies(await client.pull("t")) == [b"kept"]
+    assert (await client.send("t", b"new")).code == 0
+    await client.close()
+    await stop(brokers)

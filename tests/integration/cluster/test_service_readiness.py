@@ -1,0 +1,90 @@
+"""Servers of a plan as systemd runs them: ready, alive, stopping; and lines for its journal."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from cli.cluster.plan_builder import Wanted, make_plan, plan_text
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@pytest.fixture
+def plan(tmp_path):
+    """The plan of a cluster on one host, on a loopback address that nobody else uses."""
+    number = os.getpid()
+    host = f"127.{100 + number % 100}.{number // 100 % 250}.1"
+    path = tmp_path / "dledger.toml"
+    path.write_text(plan_text(make_plan(Wanted(hosts=[host], data_directory=str(tmp_path)))))
+    return path
+
+
+class Systemd:
+    """Starts a server and hears what it says, as systemd does."""
+
+    def __init__(self, directory, arguments):
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.bind(str(directory / "notify"))
+        self._socket.settimeout(60)
+        log = directory / "journal"
+        with log.open("wb") as journal:
+            found = os.fstat(journal.fileno())
+            environment = {
+                **os.environ,
+                "PYTHONPATH": str(ROOT),
+                "NOTIFY_SOCKET": str(directory / "notify"),
+                # Signs of life each second: the system keeps ten for a test that is kept waiting.
+                "WATCHDOG_USEC": "3000000",
+                "JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}",
+            }
+            command = [sys.executable, "-P", "-m", "cli", *arguments]
+            self.process = subprocess.Popen(command, stderr=journal, env=environment)
+        self.log = log
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *exc):
+        self.process.kill()
+        self.process.wait()
+        self._socket.close()
+
+    def wait(self, what):
+        """Returns the first message with a text in it."""
+        while True:
+            message = self._socket.recv(4096).decode()
+            if what in message:
+                return message
+
+
+def test_a_log_file_is_kept_by_the_server(tmp_path, plan):
+    log = tmp_path / "logs" / "nameserver.log"
+    command = ["nameserver", "start", "--cluster", str(plan), "--log-file", str(log)]
+    with Systemd(tmp_path, command) as systemd:
+        systemd.wait("READY=1")
+        systemd.process.terminate()
+        assert systemd.process.wait(30) == 0
+        assert re.match(r"20\d\d-.* INFO nameserver nameserver ready", log.read_text())
+        assert systemd.log.read_text() == ""
+
+
+@pytest.mark.parametrize(
+    ("server", "status"),
+    [("broker", "STATUS=broker-a-0: leader of broker-a"), ("nameserver", "STATUS=nameserver at")],
+)
+def test_a_server_tells_systemd_how_it_is(tmp_path, plan, server, status):
+    with Systemd(tmp_path, [server, "start", "--cluster", str(plan)]) as systemd:
+        systemd.wait("READY=1")
+        assert "WATCHDOG=1" in systemd.wait(status)
+        systemd.process.send_signal(signal.SIGTERM)
+        systemd.wait("STOPPING=1")
+        assert systemd.process.wait(30) == 0
+        lines = systemd.log.read_text().splitlines()
+        assert len(lines) > 1
+        assert all(re.match(r"<[2-7]>[a-z]", line) for line in lines), lines

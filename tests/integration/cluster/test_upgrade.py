@@ -1,0 +1,293 @@
+"""A group is exchanged under load: released replicas by today's, back again, and for good."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from broker.replicated.feature_levels import NEWEST
+from cli.cluster import LocalCluster
+from cli.cluster.probe import broker_runtime
+from cli.cluster.status import ClusterStatus
+from cli.cluster.supervisor import server_environment
+from dledger import (
+    Admin,
+    ConsumeFrom,
+    Message,
+    Producer,
+    PushConsumer,
+    SimpleConsumer,
+    TransactionProducer,
+    TransactionState,
+)
+from tests.support.ports import free_port_base
+from tests.support.process_cluster import address_of, whole
+from tests.support.process_load import Load
+from tests.support.released import VERSION, Released
+from tests.support.waiting import wait_until
+
+# Differences between old and new replicas show at the next comparison of their states.
+SETTINGS = {"digest_entries": 50}
+# A replica that was away for a moment needs a snapshot.
+SHORT_LOG = {
+    "store": {"segment_bytes": 1 << 19, "retention_bytes": 1 << 20, "disk_free_min_bytes": 1},
+    "timing": {"retention_check_s": 0.2},
+}
+A, B, C = "broker-a-0", "broker-a-1", "broker-a-2"
+
+OLD_CLIENT = """
+import sys
+from dledger import ConsumeFrom, Message, Producer, PushConsumer
+nameserver = sys.argv[1]
+with Producer("old", nameserver=nameserver) as producer:
+    producer.send(Message("old", b"from 0.1"))
+with PushConsumer(
+    "old", subscriptions={"old": "*"}, consume_from=ConsumeFrom.EARLIEST, nameserver=nameserver
+) as consumer:
+    assert next(iter(consumer)).body == b"from 0.1"
+"""
+
+
+@pytest.fixture
+def released(tmp_path: Path) -> Released:
+    return Released(tmp_path / "released")
+
+
+@pytest.fixture
+def cluster(
+    released: Released, tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[LocalCluster]:
+    settings = {**SETTINGS, **getattr(request, "param", {})}
+    made = released.create(tmp_path / "data", free_port_base(7), settings)
+    try:
+        yield made
+    finally:
+        made.stop()
+
+
+class Reader:
+    """A consumer group whose member works all the time."""
+
+    def __init__(self, nameserver: str) -> None:
+        self.seen: set[int] = set()
+        self._consumer = PushConsumer(
+            "readers",
+            subscriptions={"t": "*"},
+            consume_from=ConsumeFrom.EARLIEST,
+            nameserver=nameserver,
+        )
+        self._thread = threading.Thread(target=self._read, daemon=True)
+
+    def __enter__(self) -> Reader:
+        self._consumer.start()
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._consumer.close()
+        self._thread.join()
+
+    def _read(self) -> None:
+        for message in self._consumer:
+            self.seen.add(int(message.body.partition(b" ")[0]))
+
+
+class Features:
+    """What writes more than plain messages, used while one program leads the other."""
+
+    def __init__(self, nameserver: str) -> None:
+        self._settings = {"nameserver": nameserver}
+        self._admin = Admin(**self._settings)
+        self._turns = 0
+        self._received: list[bytes] = []
+        with self._admin:
+            for topic in ("booked", "later", "work"):
+                self._admin.create_topic(topic, queue_count=1)
+
+    def use(self) -> None:
+        """Uses each once."""
+        turn, self._turns = b"%d" % self._turns, self._turns + 1
+        with TransactionProducer("bookings", checker=self._unasked, **self._settings) as booking:
+            booking.send(Message("booked", turn), lambda *_: TransactionState.COMMIT)
+            booking.send(Message("booked", b"not"), lambda *_: TransactionState.ROLLBACK)
+        with Producer("more", **self._settings) as producer:
+            producer.send(Message("later", turn), delay=1)
+            regretted = producer.send(Message("later", b"not"), delay=60)
+            producer.recall(regretted.recall_handle)
+            producer.send_batch([Message("work", turn + b"-%d" % number) for number in range(4)])
+        self._work(2)
+        with Admin(**self._settings) as admin:
+            admin.create_topic(f"passing-{self._turns}")
+            admin.delete_topic(f"passing-{self._turns}")
+
+    def check(self) -> None:
+        """Everything arrives, and nothing that was taken back."""
+        turns = {b"%d" % turn for turn in range(self._turns)}
+        for topic in ("booked", "later"):
+            with PushConsumer(
+                f"{topic}-readers",
+                subscriptions={topic: "*"},
+                consume_from=ConsumeFrom.EARLIEST,
+                **self._settings,
+            ) as consumer:
+                bodies = (message.body for message in consumer.messages(idle_timeout_s=60))
+                seen = list(itertools.islice(bodies, len(turns)))
+                seen += [message.body for message in consumer.messages(idle_timeout_s=1)]
+            assert sorted(seen) == sorted(turns)
+
+        left = 4 * self._turns - len(self._received)
+        self._work(left)
+        assert sorted(self._received) == sorted(b"%s-%d" % (t, n) for t in turns for n in range(4))
+
+    def _work(self, count: int) -> None:
+        """Leaves the others for the next leader."""
+        with SimpleConsumer("workers", subscriptions={"work": "*"}, **self._settings) as consumer:
+            while count:
+                messages = consumer.receive(count, invisible_s=60, wait_s=30)
+                assert messages, f"{count} messages do not come"
+                for message in messages:
+                    consumer.ack(message)
+                    self._received.append(message.body)
+                count -= len(messages)
+
+    def _unasked(self, message: object) -> TransactionState:
+        raise AssertionError(message)
+
+
+def has_caught_up(status: ClusterStatus, name: str) -> bool:
+    """Nearly, while messages come: the rest arrives before it leads."""
+    [group] = status.groups
+    newest = max(replica.applied_index or 0 for replica in group.replicas)
+    own = group.replica(name).applied_index
+    return own is not None and newest - own < 100
+
+
+def doctor(cluster: LocalCluster) -> dict[str, str]:
+    """Returns what `dledger doctor` finds, by check."""
+    command = [sys.executable, "-P", "-m", "cli", "doctor", "--data", str(cluster.directory)]
+    done = subprocess.run(
+        [*command, "--json"], env=server_environment(), capture_output=True, check=False, timeout=60
+    )
+    return {found["check"]: found["text"] for found in json.loads(done.stdout)["findings"]}
+
+
+def test_a_group_is_upgraded_under_load_and_may_go_back_until_all_are(
+    released: Released, cluster: LocalCluster
+) -> None:
+    def exchange(name: str, *, back: bool = False) -> None:
+        cluster.stop_one(name)
+        if back:
+            released.start(cluster, name)
+        else:
+            cluster.start_one(name)
+        cluster.wait(lambda status: has_caught_up(status, name))
+
+    def lead(name: str) -> None:
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.transfer_leader("broker-a", name)
+        cluster.wait(lambda status: status.groups[0].leader == name)
+        features.use()
+        load.wait_acknowledged(50)
+
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("t", queue_count=1)
+    features = Features(cluster.nameserver)
+    with Reader(cluster.nameserver) as reader:
+        with Load(cluster.nameserver, in_flight=5) as load:
+            exchange(A)
+            lead(A)  # a new one leads two old ones
+            shown = doctor(cluster)
+            assert f"{VERSION}: {B}, {C}; " in shown["versions"]
+            assert f"broker-a: at level 0 of {NEWEST} until all" in shown["level"]
+            lead(B)
+            exchange(B)
+            lead(C)  # an old one leads two new ones
+            exchange(B, back=True)
+            exchange(A, back=True)
+            lead(A)  # and knows everything that they have done
+            for name in (A, B, C):
+                exchange(name)
+            wait_until(
+                lambda: any("level raised" in cluster.log_path(n).read_text() for n in (A, B, C))
+            )
+            lead(B)
+            assert doctor(cluster)["level"] == f"broker-a: at level {NEWEST}"
+        assert not load.refused
+        load.check()
+        wait_until(lambda: not load.acknowledged.keys() - reader.seen)
+    features.check()
+    released.run(OLD_CLIENT, cluster.nameserver)
+    assert not cluster.failures()  # nobody has stopped because its state differs
+
+    cluster.stop_one(A)
+    released.start(cluster, A)
+    wait_until(lambda: cluster.pid(A) is None)
+    assert f"{A} cannot start" in cluster.log_path(A).read_text()
+    cluster.start_one(A)
+    cluster.wait(whole)
+
+
+@pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
+def test_snapshots_pass_from_old_to_new_and_back(released: Released, cluster: LocalCluster) -> None:
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("t", queue_count=1)
+
+        def catch_up(name: str, leader: str, start: Callable[[], object]) -> None:
+            admin.transfer_leader("broker-a", leader)
+            cluster.wait(lambda status: status.groups[0].leader == leader)
+            cluster.stop_one(name)
+            known = cluster.log_path(name).read_text()
+            with Load(cluster.nameserver, body_bytes=1000) as load:
+                begin = dropped(leader)
+                wait_until(lambda: dropped(leader) > begin + (2 << 20))
+            start()
+            cluster.wait(whole)
+            assert "snapshot installed" in cluster.log_path(name).read_text().removeprefix(known)
+            assert not load.refused
+
+        def dropped(leader: str) -> int:
+            table = broker_runtime(address_of(cluster, leader))
+            return 0 if table is None else int(table["retainedOffset"])
+
+        catch_up(C, A, lambda: cluster.start_one(C))
+        catch_up(B, C, lambda: released.start(cluster, B))
+    with Load(cluster.nameserver) as load:
+        load.wait_acknowledged(3 * SETTINGS["digest_entries"])
+    assert not cluster.failures()
+
+
+def test_a_released_cluster_gets_a_plan_and_goes_on_by_it(
+    released: Released, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    """As the guide says for 0.1, which has none: replica by replica, on the data that is there."""
+    plan = tmp_path / "dledger.toml"
+
+    def dledger(*arguments: str) -> str:
+        command = [sys.executable, "-P", "-m", "cli", *arguments]
+        done = subprocess.run(
+            command, env=server_environment(), capture_output=True, check=False, timeout=120
+        )
+        assert done.returncode == 0, done.stderr.decode()
+        return done.stdout.decode()
+
+    with Producer(nameserver=cluster.nameserver) as producer:
+        producer.send(Message("t", b"before"))
+    plan.write_text(dledger("cluster", "show", "--nameserver", cluster.nameserver))
+    for name in (A, B, C):
+        cluster.stop_one(name)
+        dledger("cluster", "start", "--detach", "--cluster", str(plan))
+        assert f"ready: {name}" in dledger("replica", "wait", name, "--cluster", str(plan))
+    with PushConsumer(
+        "g",
+        subscriptions={"t": "*"},
+        consume_from=ConsumeFrom.EARLIEST,
+        nameserver=cluster.nameserver,
+    ) as consumer:
+        assert next(iter(consumer)).body == b"before"

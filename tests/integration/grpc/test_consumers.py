@@ -1,0 +1,394 @@
+"""Consumers of 5.x clients over real sockets: what they get, end, and get again."""
+
+import asyncio
+import json
+import math
+
+import pytest
+
+from broker.grpc import lease_renewal
+from broker.grpc.receive import poll_time_s
+from broker.replicated.command_types import CommandType
+from broker.replicated.pop_leases import all_holds
+from dledger.codes import RequestCode
+from dledger.grpc import definitions_pb2 as pb
+from dledger.grpc.codes import Code, QueryOffsetPolicy
+from dledger.message import iter_stored
+from tests.support.brokers import single_broker
+from tests.support.grpc_consumer import grpc_consumer
+from tests.support.popping import Popper
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+
+def with_consumer(tmp_path, scenario, *, queues=2, **changes):
+    async def run():
+        async with single_broker(tmp_path, grpc_port=0, **changes) as (broker, client):
+            await client.create_topic("t", queues=queues)
+            async with grpc_consumer(broker.grpc_port) as consumer:
+                await scenario(broker, client, consumer)
+
+    asyncio.run(run())
+
+
+async def set_group(client, **fields):
+    body = json.dumps({"groupName": "g", **fields}).encode()
+    answer = await client.call(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, None, body)
+    assert answer.code == 0, answer.remark
+
+
+async def letters_of(client):
+    answer = await client.pull("%DLQ%g")
+    return list(iter_stored(answer.body)) if answer.code == 0 else []
+
+
+def bodies(messages):
+    return sorted(message.body for message in messages)
+
+
+def test_received_once_from_all_queues_and_acknowledged(tmp_path):
+    async def scenario(broker, client, consumer):
+        for number in range(4):
+            await client.send("t", b"%d" % number, queue_id=number % 2, properties={"TAGS": "a"})
+        messages = await consumer.receive()
+        assert bodies(messages) == [b"0", b"1", b"2", b"3"]
+        assert {message.system_properties.tag for message in messages} == {"a"}
+        assert await consumer.receive() == []
+        assert await consumer.ack(messages[0]) == (Code.OK, [Code.OK])
+        assert await consumer.ack(*messages) == (Code.OK, [Code.OK] * 4), "again is no error"
+        offsets = [broker.store.consumer_offset("g", "t", queue_id) for queue_id in range(2)]
+        assert offsets == [2, 2], "a remoting client goes on from there"
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_what_is_not_acknowledged_comes_again_with_another_handle(tmp_path):
+    async def scenario(_broker, client, consumer):
+        await client.send("t", b"x")
+        (first,) = await consumer.receive(invisible_s=0.3)
+        (second,) = await consumer.receive(poll_s=5)
+        assert second.system_properties.delivery_attempt == 2
+        stale = Code.INVALID_RECEIPT_HANDLE
+        assert await consumer.change(first, 5) == stale
+        assert await consumer.ack(first, second) == (Code.MULTIPLE_RESULTS, [stale, Code.OK])
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_a_changed_time_gives_a_new_handle_and_another_delivery(tmp_path):
+    async def scenario(_broker, client, consumer):
+        await client.send("t", b"x")
+        (message,) = await consumer.receive()
+        old = message.system_properties.receipt_handle
+        assert await consumer.change(message, 60) == Code.OK
+        assert message.system_properties.receipt_handle != old
+        assert await consumer.change(message, 0) == Code.OK
+        (again,) = await consumer.receive(poll_s=5)
+        assert await consumer.ack(again) == (Code.OK, [Code.OK])
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_filters_by_tag_and_by_sql(tmp_path):
+    async def scenario(_broker, client, consumer):
+        for tag in "abc":
+            await client.send("t", tag.encode(), properties={"TAGS": tag, "size": str(ord(tag))})
+        assert bodies(await consumer.receive(expression="a || c")) == [b"a", b"c"]
+        consumer.group = "other"
+        sql = consumer.receive_request()
+        sql.filter_expression.type = 2
+        sql.filter_expression.expression = "size > 97 AND TAGS <> 'c'"
+        answers = await consumer.call(sql)
+        assert [answer.message.body for answer in answers[1:-1]] == [b"b"]
+        sql.filter_expression.expression = "size >"
+        (refused,) = await consumer.call(sql)
+        assert refused.status.code == Code.ILLEGAL_FILTER_EXPRESSION
+        sql.filter_expression.type = 9
+        (refused,) = await consumer.call(sql)
+        assert refused.status.code == Code.ILLEGAL_FILTER_EXPRESSION
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_a_message_that_fails_too_often_is_dead(tmp_path):
+    async def scenario(_broker, client, consumer):
+        await set_group(client, retryMaxTimes=1)
+        await client.send("t", b"x")
+        for attempt in (1, 2):
+            (message,) = await consumer.receive(poll_s=5)
+            assert message.system_properties.delivery_attempt == attempt
+            assert await consumer.change(message, 0) == Code.OK
+        assert await consumer.receive(poll_s=0.2) == []
+        (letter,) = await until(lambda: letters_of(client), "it is a dead letter")
+        assert letter.body == b"x"
+        consumer.topic = "%DLQ%g"
+        consumer.group = "undertaker"
+        (letter,) = await consumer.receive(poll_s=5)
+        assert letter.system_properties.dead_letter_queue.topic == "t"
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_a_consumer_gives_a_message_up(tmp_path):
+    async def scenario(broker, client, consumer):
+        await client.send("t", b"x", properties={"UNIQ_KEY": "ID1"})
+        (message,) = await consumer.receive()
+        request = pb.ForwardMessageToDeadLetterQueueRequest(
+            group=pb.Resource(name="g"),
+            topic=pb.Resource(name="t"),
+            receipt_handle=message.system_properties.receipt_handle,
+            message_id="ID1",
+            delivery_attempt=3,
+            max_delivery_attempts=3,
+        )
+        for _ in range(2):  # clients repeat it until they hear of its success
+            assert (await consumer.one(request)).status.code == Code.OK
+        (letter,) = await letters_of(client)
+        assert (letter.unique_key, letter.reconsume_times) == ("ID1", 3)
+        assert letter.properties["DL_RETRY_REASON"] == "given up by its consumer"
+        assert broker.store.consumer_offset("g", "t", 0) == 1
+        assert await consumer.ack(message) == (Code.OK, [Code.OK]), "it is done with"
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_what_is_about_to_be_given_out_again_is_not_buried(tmp_path):
+    async def scenario(_broker, client, consumer):
+        await client.send("t", b"x")
+        (message,) = await consumer.receive(invisible_s=1)
+        request = pb.ForwardMessageToDeadLetterQueueRequest(
+            group=pb.Resource(name="g"),
+            topic=pb.Resource(name="t"),
+            receipt_handle=message.system_properties.receipt_handle,
+        )
+        # The client goes on with its queue; the message is up to who gets it next.
+        assert (await consumer.one(request)).status.code == Code.OK
+        (again,) = await consumer.receive(poll_s=5)
+        assert again.system_properties.delivery_attempt == 2
+        assert await letters_of(client) == []
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_what_remoting_members_have_handed_back_comes_first(tmp_path):
+    async def scenario(_broker, client, consumer):
+        await client.heartbeat("old", "g", {"t": "*"})
+        sent = await client.send("t", b"failed")
+        fields = {"group": "g", "delayLevel": "0", "dlDelayMs": "0", "originTopic": "t"}
+        (stored,) = iter_stored((await client.pull("t")).body)
+        fields["offset"] = str(stored.physical_offset)
+        back = await client.call(RequestCode.CONSUMER_SEND_MESSAGE_BACK, fields)
+        assert (sent.code, back.code) == (0, 0), back.remark
+        (message,) = await consumer.receive(poll_s=5)
+        assert (message.body, message.topic.name) == (b"failed", "t")
+        assert message.system_properties.delivery_attempt == 2
+        assert await consumer.ack(message) == (Code.OK, [Code.OK])
+        (first,) = await consumer.receive()
+        assert first.system_properties.delivery_attempt == 1
+        assert await consumer.ack(first) == (Code.OK, [Code.OK])
+        assert await consumer.receive() == []
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_handles_of_others(tmp_path):
+    async def scenario(_broker, client, consumer):
+        await client.create_topic("u")
+        await client.send("t", b"x")
+        (message,) = await consumer.receive()
+        stale = Code.INVALID_RECEIPT_HANDLE, [Code.INVALID_RECEIPT_HANDLE]
+        assert await consumer.ack(message, group=pb.Resource(name="h")) == stale
+        assert await consumer.ack(message, topic=pb.Resource(name="u")) == stale
+        handle = message.system_properties.receipt_handle
+        for wrong in ("", "1 2", "x" * 10_000, handle.replace("broker-a", "broker-b")):
+            message.system_properties.receipt_handle = wrong
+            assert await consumer.ack(message) == stale
+        message.system_properties.receipt_handle = handle
+        assert await consumer.ack(message) == (Code.OK, [Code.OK])
+        assert (await consumer.ack())[0] == Code.BAD_REQUEST
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_refusals_say_why(tmp_path):
+    async def scenario(_broker, _client, consumer):
+        (answer,) = await consumer.call(consumer.receive_request(invisible_s=0))
+        assert answer.status.code == Code.ILLEGAL_INVISIBLE_TIME
+        consumer.topic = "nowhere"
+        (answer,) = await consumer.call(consumer.receive_request())
+        assert answer.status.code == Code.TOPIC_NOT_FOUND
+        consumer.topic, consumer.group = "t", ""
+        (answer,) = await consumer.call(consumer.receive_request())
+        assert 40000 <= answer.status.code < 41000
+        assert answer.status.message
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_a_long_poll_ends_with_the_message_or_in_time_for_the_client(tmp_path):
+    async def scenario(_broker, client, consumer):
+        waiting = asyncio.create_task(consumer.receive(poll_s=30))
+        await asyncio.sleep(0.1)
+        await client.send("t", b"x", queue_id=1)
+        (message,) = await waiting
+        assert message.body == b"x"
+        request = consumer.receive_request(poll_s=30)
+        (answer,) = await consumer.call(request, timeout_s=1.5)
+        assert answer.status.code == Code.MESSAGE_NOT_FOUND
+
+    with_consumer(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("asked_s", "remaining_s", "waits_s"),
+    [
+        pytest.param(None, 6, 3, id="as Go: the deadline alone says how long"),
+        pytest.param(5, 8, 5, id="as Java: what it asks for"),
+        pytest.param(40, 40, 20, id="as Rust: no time is left for the answer"),
+        pytest.param(10, 1, 0.5, id="a client in a hurry"),
+        pytest.param(10, -1, 0, id="too late"),
+        pytest.param(None, math.inf, 20, id="no deadline"),
+    ],
+)
+def test_how_long_clients_wait(asked_s, remaining_s, waits_s):
+    asked = None if asked_s is None else pb.Duration(seconds=asked_s)
+    assert poll_time_s(asked, remaining_s) == waits_s
+
+
+def test_a_client_that_gives_up_takes_no_messages(tmp_path):
+    async def scenario(_broker, client, consumer):
+        call = consumer.connection.begin(
+            "/apache.rocketmq.v2.MessagingService/ReceiveMessage", consumer.metadata, 30
+        )
+        call.write(consumer.receive_request(poll_s=20).SerializeToString())
+        call.half_close()
+        await asyncio.sleep(0.1)
+        call.cancel()
+        await asyncio.sleep(0.1)
+        await client.send("t", b"x")
+        (message,) = await consumer.receive(poll_s=5)
+        assert message.system_properties.delivery_attempt == 1
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_in_order_the_same_attempt_gets_the_same_again(tmp_path):
+    async def scenario(_broker, client, consumer):
+        await set_group(client, consumeMessageOrderly=True)
+        for number in range(4):
+            await client.send("t", b"%d" % number, queue_id=number % 2)
+        first = await consumer.receive(count=1, attempt_id="a")
+        again = await consumer.receive(count=1, attempt_id="a")
+        assert bodies(first) == bodies(again)
+        assert again[0].system_properties.delivery_attempt == 1
+        others = await consumer.receive(count=1, attempt_id="b")
+        assert others[0].system_properties.queue_id != first[0].system_properties.queue_id
+        assert await consumer.receive(attempt_id="c") == [], "earlier ones are out"
+        assert await consumer.ack(*again) == (Code.OK, [Code.OK])
+        (next_,) = await consumer.receive(attempt_id="d")
+        assert next_.system_properties.queue_id == first[0].system_properties.queue_id
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_assignments(tmp_path):
+    async def scenario(_broker, client, consumer):
+        request = pb.QueryAssignmentRequest(
+            topic=pb.Resource(name="t"), group=pb.Resource(name="g")
+        )
+        shared = await consumer.one(request)
+        assert [each.message_queue.id for each in shared.assignments] == [-1]
+        await set_group(client, consumeMessageOrderly=True)
+        ordered = await consumer.one(request)
+        assert [each.message_queue.id for each in ordered.assignments] == [0, 1]
+        assert ordered.assignments[0].message_queue.broker.name == "broker-a"
+        await client.create_topic("t", queues=2, permission=2)
+        assert (await consumer.one(request)).status.code == Code.FORBIDDEN
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_a_push_consumer_keeps_its_message_until_it_is_gone(tmp_path, monkeypatch):
+    monkeypatch.setattr(lease_renewal, "GONE_S", 0.5)
+
+    async def scenario(broker, client, consumer):
+        await client.send("t", b"x")
+        (message,) = await consumer.receive(auto_renew=True)
+        queue_id = message.system_properties.queue_id
+        assert queue_id == 0
+        await until(lambda: all_holds(broker.store.rows), "it is kept")
+        async with grpc_consumer(broker.grpc_port, "consumer-2") as other:
+            assert await other.receive() == []
+            consumer.connection.close()
+            (again,) = await other.receive(poll_s=10, auto_renew=True)
+            assert again.system_properties.delivery_attempt == 2
+            assert await other.ack(message) == (
+                Code.INVALID_RECEIPT_HANDLE,
+                [Code.INVALID_RECEIPT_HANDLE],
+            )
+            assert await other.ack(again) == (Code.OK, [Code.OK])
+            request = pb.NotifyClientTerminationRequest(group=pb.Resource(name="g"))
+            assert (await other.one(request)).status.code == Code.OK
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_messages_for_a_client_that_went_before_its_answer_come_again_soon(tmp_path):
+    async def scenario(broker, client, consumer):
+        popper = Popper(client, "t")
+        propose, held = broker.raft.propose, []
+
+        def hold_first_pop(command, callback, *more):
+            if held or more or command[0] != CommandType.POP_MESSAGES:
+                propose(command, callback, *more)
+            else:
+                held.append((command, callback))
+
+        broker.raft.propose = hold_first_pop
+        call = consumer.connection.begin(
+            "/apache.rocketmq.v2.MessagingService/ReceiveMessage", consumer.metadata, 30
+        )
+        call.write(consumer.receive_request(poll_s=20, invisible_s=600).SerializeToString())
+        call.half_close()
+        await client.send("t", b"x")
+        await until(lambda: held, "the message is chosen for the client")
+        consumer.connection.close()
+        await until(lambda: not broker._grpc._server.connections, "the broker has seen it go")
+        propose(*held[0])
+        ((message, _),) = await popper.pop(poll_ms=10_000)
+        assert message.body == b"x"
+
+    with_consumer(tmp_path, scenario)
+
+
+def test_offsets_and_reading_without_taking(tmp_path):
+    async def scenario(_broker, client, consumer):
+        for number in range(3):
+            await client.send("t", b"%d" % number)
+        queue = pb.MessageQueue(topic=pb.Resource(name="t"), id=0)
+        place = {"group": pb.Resource(name="g"), "message_queue": queue}
+        pulled = await consumer.call(pb.PullMessageRequest(**place, offset=1, batch_size=8))
+        assert pulled[0].status.code == Code.OK
+        assert [answer.message.body for answer in pulled[1:-1]] == [b"1", b"2"]
+        assert pulled[-1].next_offset == 3
+        nothing = await consumer.call(pb.PullMessageRequest(**place, offset=3, batch_size=8))
+        assert [nothing[0].status.code, nothing[1].next_offset] == [Code.MESSAGE_NOT_FOUND, 3]
+        beyond = await consumer.call(pb.PullMessageRequest(**place, offset=9, batch_size=8))
+        assert [beyond[0].status.code, beyond[1].next_offset] == [Code.ILLEGAL_OFFSET, 3]
+
+        stored = await consumer.one(pb.UpdateOffsetRequest(**place, offset=2))
+        assert stored.status.code == Code.OK
+        assert (await consumer.one(pb.GetOffsetRequest(**place))).offset == 2
+        for policy, offset in ((QueryOffsetPolicy.BEGINNING, 0), (QueryOffsetPolicy.END, 3)):
+            asked = pb.QueryOffsetRequest(message_queue=queue, query_offset_policy=policy)
+            assert (await consumer.one(asked)).offset == offset
+        asked.query_offset_policy = QueryOffsetPolicy.TIMESTAMP
+        asked.timestamp.seconds = 1
+        assert (await consumer.one(asked)).offset == 0
+        asked.query_offset_policy = 7
+        assert (await consumer.one(asked)).status.code == Code.BAD_REQUEST
+        wrong = pb.UpdateOffsetRequest(**place, offset=-1)
+        assert (await consumer.one(wrong)).status.code == Code.ILLEGAL_OFFSET
+
+    with_consumer(tmp_path, scenario)

@@ -1,0 +1,150 @@
+"""What usual tools ask of a server of gRPC: whether it can be used, and what it serves."""
+
+import asyncio
+import ssl
+
+import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.descriptor_pool import DescriptorPool
+
+from broker.grpc import health
+from broker.grpc.listener import SERVICE_NAME
+from broker.monitoring.health import Health
+from dledger.access.credentials import make_credentials, write_credentials
+from dledger.grpc.calls import GrpcError, GrpcStatus
+from dledger.grpc.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from dledger.grpc.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
+from jepsen_tests.grpc_client import connect
+from tests.integration.grpc.test_access import SECRET, admin_of, let, signed
+from tests.support.brokers import single_broker
+
+CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
+REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
+
+
+class Asking:
+    """A tool's connection."""
+
+    def __init__(self, connection):
+        self.connection = connection
+        self.metadata = {}
+
+    async def ask(self, path, message, answer_type):
+        answers = await self.connection.call(path, message.SerializeToString(), self.metadata, 20.0)
+        return [answer_type.FromString(each) for each in answers]
+
+    async def status(self, service):
+        request = HealthCheckRequest(service=service)
+        [answer] = await self.ask(CHECK, request, HealthCheckResponse)
+        return answer.status
+
+    async def reflect(self, path=REFLECTION, **question):
+        request = ServerReflectionRequest(**question)
+        [answer] = await self.ask(path, request, ServerReflectionResponse)
+        assert answer.original_request == request
+        return answer
+
+    async def file(self, symbol):
+        answer = await self.reflect(file_containing_symbol=symbol)
+        [data] = answer.file_descriptor_response.file_descriptor_proto
+        return FileDescriptorProto.FromString(data)
+
+    async def close(self):
+        self.connection.close()
+        await self.connection.wait_closed()
+
+
+async def tool(broker, context=None):
+    return Asking(await connect("127.0.0.1", broker.grpc_port, context=context))
+
+
+async def test_probes_learn_whether_a_process_lives_and_whether_a_replica_is_ready(
+    tmp_path, monkeypatch
+):
+    state = {"why": ""}
+
+    async def why_not(_self):
+        return state["why"]
+
+    monkeypatch.setattr(Health, "why_not_ready", why_not)
+    monkeypatch.setattr(health, "LOOK_S", 0.02)
+    async with single_broker(tmp_path, grpc_port=0) as (broker, _):
+        asking = await tool(broker)
+        assert await asking.status("") == await asking.status(SERVICE_NAME) == SERVING
+        watch = asking.connection.begin(WATCH)
+        watch.write(HealthCheckRequest(service=SERVICE_NAME).SerializeToString())
+        watch.half_close()
+        async with asyncio.timeout(20):
+            assert HealthCheckResponse.FromString(await anext(watch)).status == SERVING
+            state["why"] = "the group has no leader"
+            assert HealthCheckResponse.FromString(await anext(watch)).status == NOT_SERVING
+            assert await asking.status(SERVICE_NAME) == NOT_SERVING
+            assert await asking.status("") == SERVING  # who has no leader need not start anew
+            state["why"] = ""
+            assert HealthCheckResponse.FromString(await anext(watch)).status == SERVING
+        watch.cancel()
+        with pytest.raises(GrpcError, match="there is no service other") as caught:
+            await asking.status("other")
+        assert caught.value.status == GrpcStatus.NOT_FOUND
+        for message in (b"\xff", b"\x0a\x05a"):
+            with pytest.raises(GrpcError, match="malformed"):
+                await asking.connection.call(CHECK, message)
+        await asking.close()
+
+
+async def test_tools_learn_all_that_is_served(tmp_path):
+    async with single_broker(tmp_path, grpc_port=0) as (broker, _):
+        asking = await tool(broker)
+        listed = (await asking.reflect(list_services="*")).list_services_response.service
+        names = [service.name for service in listed]
+        assert names == [
+            SERVICE_NAME,
+            "grpc.health.v1.Health",
+            "grpc.reflection.v1.ServerReflection",
+            "grpc.reflection.v1alpha.ServerReflection",
+        ]
+        older = REFLECTION.replace("v1", "v1alpha")
+        assert (await asking.reflect(older, list_services="")).list_services_response.service
+        pool = DescriptorPool()
+        for name in names:
+            pool.Add(await asking.file(name))
+        service = pool.FindServiceByName(SERVICE_NAME)
+        assert len(service.methods) == 17
+        streams = {each.name for each in service.methods if each.server_streaming}
+        assert streams == {"ReceiveMessage", "PullMessage", "Telemetry"}
+        receive = service.methods_by_name["ReceiveMessage"]
+        assert receive.output_type.full_name == "apache.rocketmq.v2.ReceiveMessageResponse"
+        file = await asking.file("apache.rocketmq.v2.Message.UserPropertiesEntry")
+        again = await asking.reflect(file_by_filename=file.name)
+        [data] = again.file_descriptor_response.file_descriptor_proto
+        assert FileDescriptorProto.FromString(data) == file
+        none = await asking.reflect(all_extension_numbers_of_type="apache.rocketmq.v2.Message")
+        assert none.all_extension_numbers_response.base_type_name == "apache.rocketmq.v2.Message"
+        for question in ({"file_containing_symbol": "a.B"}, {"file_by_filename": "a.proto"}, {}):
+            answer = await asking.reflect(**question)
+            assert answer.error_response.error_code == GrpcStatus.NOT_FOUND
+        await asking.close()
+
+
+async def test_where_there_are_users_probes_need_none_and_tools_do(tmp_path):
+    credentials = make_credentials("root")
+    path = tmp_path / "credentials.toml"
+    write_credentials(path, credentials)
+    context = ssl.create_default_context()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    access = {"credentials": str(path)}
+    async with single_broker(tmp_path, grpc_port=0, access=access) as (broker, _):
+        admin = await admin_of(broker, credentials)
+        await let(admin, "ann", ("Topic:t", "Pub"))
+        asking = await tool(broker, context)
+        assert await asking.status(SERVICE_NAME) == SERVING
+        for metadata in ({}, signed("ann", "wrong"), signed("nobody")):
+            asking.metadata = metadata
+            with pytest.raises(GrpcError) as caught:
+                await asking.reflect(list_services="")
+            assert caught.value.status == GrpcStatus.UNAUTHENTICATED
+        asking.metadata = signed("ann", SECRET)
+        assert (await asking.reflect(list_services="")).list_services_response.service
+        await asking.close()
+        await admin.close()

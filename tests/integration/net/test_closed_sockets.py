@@ -1,0 +1,30 @@
+"""Options are set on sockets that may have been closed a moment ago."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dledger.net.sockets import keep_alive, reset
+from tests.support.remoting_peers import ScriptedHandler, run, serving
+from tests.support.waiting import until
+
+
+@pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize(
+    "use",
+    [reset, lambda transport: keep_alive(transport.get_extra_info("socket"), 10)],
+    ids=["reset", "keep_alive"],
+)
+def test_a_closed_socket_is_no_error(use, fast_loop):
+    async def main():
+        async with serving(ScriptedHandler()) as (server, _):
+            loop = asyncio.get_running_loop()
+            transport, _ = await loop.create_connection(asyncio.Protocol, "127.0.0.1", server.port)
+            connection = transport.get_extra_info("socket")
+            transport.abort()
+            await until(lambda: connection.fileno() < 0)
+            use(transport)
+
+    run(main, fast_loop=fast_loop)

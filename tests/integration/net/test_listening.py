@@ -1,0 +1,248 @@
+"""A server that stops while a peer connects leaves no socket behind, however far that has come."""
+
+import asyncio
+import contextlib
+import gc
+import random
+import socket
+import ssl
+import warnings
+
+import pytest
+from msgspec.structs import replace
+
+from broker.monitoring.metrics_server import MetricsServer
+from dledger.grpc.server import GrpcLimits, GrpcServer
+from dledger.net.sockets import close_listener
+from dledger.raft.interfaces import Identity
+from dledger.raft.transport import TcpTransport, TransportConfig
+from dledger.remoting.server import RemotingServer, ServerConfig
+from dledger.tls.acceptor import Entrance
+from dledger.tls.config import TlsSection
+from tests.support.certificates import Certificates
+from tests.support.ports import HOST, free_port
+from tests.support.remoting_peers import ScriptedHandler, run
+from tests.support.waiting import until
+
+TURNS = range(8)  # accepting takes three of the loop's turns
+
+
+class Bare:
+    """A listener whose protocols refuse once it has been told to stop."""
+
+    def __init__(self):
+        self.is_stopped = False
+        self.made = 0
+
+    async def start(self, port):
+        self.server = await asyncio.get_running_loop().create_server(self.protocol, HOST, port)
+
+    def protocol(self):
+        owner = self
+
+        class Refusing(asyncio.Protocol):
+            def connection_made(self, transport):
+                owner.made += 1
+                if owner.is_stopped:
+                    transport.abort()
+                else:
+                    asyncio.get_running_loop().call_soon(transport.abort)
+
+        return Refusing()
+
+    async def stop(self):
+        self.is_stopped = True
+        await close_listener(self.server)
+        self.made_when_closed = self.made
+
+
+class Raft:
+    async def start(self, port, tls=None):
+        config = TransportConfig(
+            cluster_name="c",
+            group_name="g",
+            replica_id="a",
+            listen_host=HOST,
+            listen_port=port,
+            tls=tls or TlsSection(),
+        )
+        self.transport = TcpTransport(config, random.Random(1))
+        self.entrance = self.transport._entrance
+        self.identity = Identity("a", 0, "directory-a")
+        await self.transport.start(self, {})
+
+    async def stop(self):
+        await self.transport.stop()
+
+
+class Remoting:
+    async def start(self, port, tls=None):
+        self.entrance = tls and Entrance(tls)
+        self.server = RemotingServer(ScriptedHandler(), entrance=self.entrance)
+        await self.server.start(HOST, port)
+
+    async def stop(self):
+        await self.server.stop(drain_s=0.05)
+
+
+class Grpc:
+    async def start(self, port, tls=None):
+        self.entrance = tls and Entrance(tls)
+        self.server = GrpcServer("s", asyncio.Event().wait, entrance=self.entrance)
+        await self.server.start(HOST, port)
+
+    async def stop(self):
+        await self.server.stop(drain_s=0.05)
+
+
+class Metrics:
+    async def start(self, port, tls=None):
+        self.entrance = tls and Entrance(tls)
+        self.server = MetricsServer(lambda: [b""])
+        await self.server.start(HOST, port, self.entrance)
+
+    async def stop(self):
+        await self.server.stop()
+
+
+def unclosed_after(party, turns, *, fast_loop):
+    """Stops so many turns after a peer has connected; returns what the collector complained of."""
+
+    async def main():
+        port = free_port()  # nobody else's when it is closed
+        await party.start(port)
+        peer.connect((HOST, port))  # the kernel completes it at once
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await party.stop()
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection((HOST, port)).close()
+
+    gc.freeze()  # what other tests have left is not looked at
+    try:
+        # The peer stays: the server must not count on it to end the connection.
+        with warnings.catch_warnings(record=True) as caught, socket.socket() as peer:
+            warnings.simplefilter("always")
+            run(main, fast_loop=fast_loop)
+            gc.collect()
+    finally:
+        gc.unfreeze()
+    return [str(warning.message) for warning in caught]
+
+
+@pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("party", [Bare, Raft, Remoting, Grpc, Metrics])
+@pytest.mark.parametrize("turns", TURNS)
+def test_nothing_accepted_is_left_behind(party, turns, fast_loop):
+    assert unclosed_after(party(), turns, fast_loop=fast_loop) == []
+
+
+@pytest.mark.parametrize("kind", ["remoting", "grpc"])
+def test_refused_peers_that_stay_keep_only_a_few_descriptors(monkeypatch, kind):
+    monkeypatch.setattr(f"dledger.{kind}.server._REFUSED_MAX", 3)
+    monkeypatch.setattr("dledger.remoting.server.REFUSE_S", 1000.0)
+    monkeypatch.setattr("dledger.grpc.connection._CLOSE_TIMEOUT_S", 1000.0)
+    if kind == "grpc":
+        server = GrpcServer("s", asyncio.Event().wait, GrpcLimits(connections_max=1))
+    else:
+        server = RemotingServer(ScriptedHandler(), ServerConfig(connections_max=1))
+        server._limits = replace(server._limits, close_timeout_s=1000.0)
+    name = "joined" if kind == "grpc" else "_joined"
+    join, sockets = getattr(server, name), []
+
+    def note(connection, *more):
+        sockets.append(connection._transport.get_extra_info("socket"))
+        join(connection, *more)
+
+    def still_open():
+        return sum(each.fileno() != -1 for each in sockets)
+
+    monkeypatch.setattr(server, name, note)
+
+    async def main():
+        await server.start(HOST, 0)
+        with contextlib.ExitStack() as peers:
+            for _ in range(10):
+                peers.enter_context(socket.create_connection((HOST, server.port)))
+            await until(lambda: len(sockets) == 10 and still_open() == 1 + 3, still_open)
+            await server.stop(0)
+            assert still_open() == 0
+
+    run(main)
+
+
+def client_hello():
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(incoming, outgoing, server_hostname="h")
+    with pytest.raises(ssl.SSLWantReadError):
+        tls.do_handshake()
+    return outgoing.read()
+
+
+STRANGERS = {
+    "silent": lambda: b"",
+    "shaking hands": client_hello,
+    "refused": lambda: b"\x16\x03\x01\x00\x04oops",  # gets a moment to read why
+    "in its first frame": lambda: b"\x00\x00\x01\x00",
+}
+
+
+@pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize(
+    ("party", "stranger"),
+    [
+        (party, stranger)
+        for party in (Raft, Remoting, Grpc, Metrics)
+        for stranger in STRANGERS
+        if party is Remoting or stranger != "in its first frame"
+    ],
+)
+def test_a_server_that_stops_closes_the_connections_of_strangers(
+    tmp_path, monkeypatch, party, stranger, fast_loop
+):
+    monkeypatch.setattr("dledger.tls.stream._LINGER_S", 1000.0)
+    tls = Certificates(tmp_path).section(mode="permissive")
+    server, said = party(), STRANGERS[stranger]()
+
+    async def main():
+        loop, port = asyncio.get_running_loop(), free_port()
+        await server.start(port, tls)
+        strangers = server.entrance.strangers
+        with socket.create_connection((HOST, port)) as peer:
+            peer.setblocking(False)
+            await until(lambda: len(strangers) == 1)
+            [silent] = strangers
+            ours = silent._transport.get_extra_info("socket")
+            peer.send(said)
+            if said.startswith(b"\x16"):
+                await loop.sock_recv(peer, 1)
+            elif said:
+                await until(lambda: silent not in strangers)
+            assert ours.fileno() != -1
+            await server.stop()
+            assert (ours.fileno(), len(strangers)) == (-1, 0)
+
+    run(main, fast_loop=fast_loop)
+
+
+@pytest.mark.counts_turns
+def test_what_was_accepted_has_its_protocol_when_the_listener_is_closed():
+    made = []
+    for turns in TURNS:
+        bare = Bare()
+        assert unclosed_after(bare, turns, fast_loop=False) == []
+        assert bare.made == bare.made_when_closed
+        made.append(bare.made)
+    # Too early, the kernel resets the peer; from then on each gets its `connection_made`.
+    assert made == sorted(made)
+    assert made[-1] == 1
+
+
+def test_closing_twice_is_no_error():
+    async def main():
+        bare = Bare()
+        await bare.start(0)
+        await asyncio.gather(close_listener(bare.server), close_listener(bare.server))
+        await close_listener(bare.server)
+
+    run(main)

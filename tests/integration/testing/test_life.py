@@ -1,0 +1,68 @@
+"""The embedded cluster's own life: forks, cancelled and failing starts, what a test leaves."""
+
+import asyncio
+import os
+import threading
+
+import pytest
+
+from dledger.errors import LocalProtocolError
+from dledger.testing import AsyncLocalCluster, LocalCluster
+from dledger.testing.server_threads import NameserverHost, ReplicaHost
+from tests.support.programs import run_alone
+
+
+def ours():
+    return [t.name for t in threading.enumerate() if t.name.startswith("dledger-test")]
+
+
+def test_a_child_that_ends_within_the_block_leaves_the_cluster_to_its_parent():
+    told = run_alone(
+        """
+with LocalCluster(replicas=3) as cluster:
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        producer.send(Message("t", b"1"))
+    if not (pid := os.fork()):
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"from the child"))
+        try:
+            cluster.leader()
+        except errors.LocalProtocolError as error:
+            tell(str(error))
+        sys.exit(0)
+    wait([pid])
+    ended, may_end = os.pipe()
+    if not (pid := os.fork()):  # lives on, and holds neither connections nor locks
+        os.read(ended, 1)
+        sys.exit(0)
+    cluster.restart(cluster.kill_leader())
+    cluster.wait_until_serving()
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        producer.send(Message("t", b"2"))
+    os.write(may_end, b".")
+    wait([pid])
+"""
+    )
+    assert told == [["the cluster runs in the process that this one was forked from"]]
+
+
+async def test_a_cancelled_start_leaves_nothing(tmp_path):
+    for pause_s in (0.0, 0.05, 0.1, 0.2):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                async with AsyncLocalCluster(directory=tmp_path):
+                    await asyncio.sleep(10)
+        assert ours() == []
+        assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize("part", [NameserverHost, ReplicaHost])
+def test_a_failing_start_leaves_nothing_and_says_why(tmp_path, monkeypatch, part):
+    def fail(host):
+        raise LocalProtocolError("the cause")
+
+    monkeypatch.setattr(part, "start", fail)
+    with pytest.raises(LocalProtocolError, match="the cause"):
+        LocalCluster(directory=tmp_path).start()
+    assert ours() == []
+    assert os.listdir(tmp_path) == []

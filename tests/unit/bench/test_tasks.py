@@ -1,0 +1,25 @@
+"""A load whose tasks fail says why, as one error."""
+
+import asyncio
+
+import pytest
+
+from dledger.bench.load import together
+from dledger.errors import DLedgerError
+
+
+def test_the_first_failure_ends_the_others_and_is_raised_itself():
+    ended = []
+
+    async def fail():
+        raise DLedgerError("the disk is full")
+
+    async def work():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.append("work")
+
+    with pytest.raises(DLedgerError, match="the disk is full"):
+        asyncio.run(together([work(), fail(), work()]))
+    assert ended == ["work", "work"]

@@ -1,0 +1,302 @@
+"""Backup and restore of a replica's files: a backup is complete, or the operation fails."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from broker.backup import restore
+from broker.backup.create import BackupError, take_backup
+from broker.backup.manifest import Manifest, read_manifest
+from broker.backup.restore import restore_replica
+from dledger.errors import StoreError
+from dledger.remoting.bodies.membership import GroupConfiguration
+from store.filesystem import OsFileSystem
+from store.log.commit_log import CommitLog
+from store.log.config import StoreConfig
+from store.log.durable_mark import DurableMark
+from store.state.snapshots import Snapshots
+from store.state.state_store import StateStore
+from tests.support.brokers import config_for
+
+SEGMENT_BYTES = 64 * 1024
+LOG_CONFIG = StoreConfig(segment_bytes=SEGMENT_BYTES, disk_free_bytes_min=1)
+REPLICAS = [{"id": "broker-a-0", "address": "127.0.0.1:1", "raft_address": "127.0.0.1:2"}]
+MEMBERS = GroupConfiguration(index=0, term=0, next_incarnation=1, members=(), is_settled=True)
+
+
+class Replica:
+    """The data directory of a stopped replica."""
+
+    def __init__(self, directory: Path) -> None:
+        store = {"segment_bytes": SEGMENT_BYTES}
+        self.config = config_for(directory, "broker-a-0", REPLICAS, store=store)
+        self.directory = self.config.data_directory
+        self.log = self.directory / "log"
+
+    def append(self, count: int, fill: bytes = b"x") -> int:
+        """Appends entries of 4 KiB and returns the end offset."""
+        Snapshots(self.directory / "snapshots")
+        log = CommitLog.open(self.log, LOG_CONFIG)
+        for _ in range(count):
+            log.append(log.last_index + 1, 1, fill * 4096)
+        log.close()
+        return log.offset_end
+
+    def set_mark(self, offset: int) -> None:
+        mark = DurableMark.open(OsFileSystem(), self.log)
+        mark.lower_to(offset)
+        mark.close()
+
+    def snapshot(self, index: int) -> Path:
+        store = StateStore.open(self.directory / "state")
+        with store.write() as batch:
+            batch.set_applied(index, 1)
+        snapshots = Snapshots(self.directory / "snapshots")
+        with store.copying() as copy_to:
+            info = snapshots.prepare(copy_to)
+        snapshots.commit(info)
+        store.close()
+        return snapshots.data_file(info)
+
+    def back_up(self, target: Path, **options) -> Manifest:
+        return take_backup(self.config, target, MEMBERS, taken_ms=0, **options)
+
+
+@pytest.fixture
+def replica(tmp_path: Path) -> Replica:
+    return Replica(tmp_path / "old")
+
+
+@pytest.fixture
+def target(tmp_path: Path) -> Path:
+    return tmp_path / "backup"
+
+
+def segments(log: Path) -> list[Path]:
+    return sorted(path for path in log.iterdir() if path.name.isdigit())
+
+
+def snapshot_indexes(backup: Path) -> list[int]:
+    return sorted(int(path.name) for path in (backup / "snapshots").iterdir())
+
+
+def flip(path: Path, position: int) -> None:
+    content = bytearray(path.read_bytes())
+    content[position] ^= 1
+    path.write_bytes(content)
+
+
+def restored_last_index(backup: Path) -> int:
+    new = Replica(backup.parent / "new")
+    restore_replica(backup, new.config)
+    log = CommitLog.open(new.log, LOG_CONFIG)
+    log.close()
+    shutil.rmtree(new.directory)
+    return log.last_index
+
+
+@pytest.mark.parametrize("fill", [b"x", b"\0"])
+@pytest.mark.parametrize("unmarked", [1, 40], ids=["in one segment", "across segments"])
+def test_entries_above_the_durable_mark_are_copied(
+    replica: Replica, target: Path, unmarked: int, fill: bytes
+) -> None:
+    mark = replica.append(3)
+    end = replica.append(unmarked, fill)
+    replica.set_mark(mark)
+    manifest = replica.back_up(target)
+    assert (manifest.last_index, manifest.log_end) == (3 + unmarked, end)
+    assert sum(path.stat().st_size for path in segments(target / "log")) == end
+    assert restored_last_index(target) == 3 + unmarked
+
+
+@pytest.mark.parametrize("mark", ["zero", "missing"])
+def test_the_whole_log_is_copied_without_a_mark(replica: Replica, target: Path, mark: str) -> None:
+    replica.append(40)
+    replica.set_mark(0)
+    if mark == "missing":
+        (replica.log / "durable.mark").unlink()
+    replica.back_up(target)
+    assert restored_last_index(target) == 40
+
+
+def test_a_torn_tail_above_the_mark_is_cut(replica: Replica, target: Path) -> None:
+    mark = replica.append(3)
+    end = replica.append(2)
+    replica.append(40)
+    replica.set_mark(mark)
+    flip(segments(replica.log)[0], end + 100)
+    assert replica.back_up(target).log_end == end
+    assert restored_last_index(target) == 5
+
+
+def test_a_log_that_ends_below_its_mark_is_refused(replica: Replica, target: Path) -> None:
+    replica.append(40)
+    segments(replica.log)[-1].unlink()
+    with pytest.raises(BackupError, match="damaged"):
+        replica.back_up(target)
+    assert read_manifest(target) is None
+
+
+def test_a_log_that_lacks_committed_entries_is_refused(replica: Replica, target: Path) -> None:
+    replica.append(3)
+    with pytest.raises(BackupError, match="committed entry 4"):
+        replica.back_up(target, commit_index=4)
+    assert replica.back_up(target, commit_index=3).last_index == 3
+
+
+def test_unchanged_segments_are_not_copied_again(replica: Replica, target: Path) -> None:
+    replica.append(40)
+    replica.back_up(target)
+    before = segments(target / "log")[0].stat()
+    replica.append(40)
+    replica.back_up(target)
+    after = segments(target / "log")[0].stat()
+    assert (after.st_ino, after.st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
+    assert restored_last_index(target) == 80
+
+
+def test_a_shortened_segment_in_the_backup_is_copied_again(replica: Replica, target: Path) -> None:
+    replica.append(40)
+    replica.back_up(target)
+    os.truncate(segments(target / "log")[0], 1000)
+    replica.back_up(target)
+    assert restored_last_index(target) == 40
+
+
+def test_a_failed_backup_keeps_the_previous_one(replica: Replica, target: Path) -> None:
+    replica.append(3)
+    replica.back_up(target)
+    replica.append(3)
+    flip(segments(replica.log)[0], 100)
+    with pytest.raises(StoreError):
+        replica.back_up(target)
+    assert restored_last_index(target) == 3
+
+
+def test_a_shorter_log_does_not_replace_a_backup(replica: Replica, target: Path) -> None:
+    replica.append(40)
+    replica.back_up(target)
+    shutil.rmtree(replica.directory)
+    replica.append(1)
+    with pytest.raises(BackupError, match="another folder"):
+        replica.back_up(target)
+    assert restored_last_index(target) == 40
+
+
+@pytest.mark.parametrize("history", ["same", "other"])
+def test_old_snapshots_are_kept_only_for_the_same_log(
+    replica: Replica, target: Path, history: str
+) -> None:
+    replica.append(3)
+    replica.snapshot(2)
+    replica.back_up(target)
+    if history == "other":
+        shutil.rmtree(replica.directory)
+    replica.append(40, b"y")
+    replica.snapshot(30)
+    replica.back_up(target)
+    assert snapshot_indexes(target) == ([2, 30] if history == "same" else [30])
+
+
+@pytest.mark.parametrize("fault", ["damaged", "ahead of the log"])
+def test_a_required_snapshot_must_be_usable(replica: Replica, target: Path, fault: str) -> None:
+    replica.append(40)
+    snapshot = replica.snapshot(30 if fault == "damaged" else 50)
+    if fault == "damaged":
+        flip(snapshot, 100)
+    segments(replica.log)[0].unlink()
+    with pytest.raises(BackupError, match="no intact snapshot"):
+        replica.back_up(target)
+    assert read_manifest(target) is None
+
+
+def test_a_damaged_snapshot_is_left_out_if_the_log_is_whole(replica: Replica, target: Path) -> None:
+    replica.append(3)
+    flip(replica.snapshot(2), 100)
+    replica.back_up(target)
+    assert restored_last_index(target) == 3
+
+
+def test_a_snapshot_damaged_in_the_backup_is_copied_again(replica: Replica, target: Path) -> None:
+    replica.append(40)
+    snapshot = replica.snapshot(30)
+    segments(replica.log)[0].unlink()
+    replica.back_up(target)
+    flip(target / snapshot.relative_to(replica.directory), 100)
+    replica.back_up(target)
+    assert restored_last_index(target) == 40
+
+
+def test_the_backup_starts_again_if_retention_overtakes_it(replica: Replica, target: Path) -> None:
+    replica.append(60)
+    first, second, *_ = segments(replica.log)
+
+    def retention(_done: int, _total: int) -> None:
+        if first.exists():
+            replica.snapshot(50)
+            first.unlink()
+            second.unlink()
+
+    assert replica.back_up(target, progress=retention).first_index > 1
+    assert restored_last_index(target) == 60
+
+
+@pytest.mark.parametrize("lost", ["first segment", "snapshot"])
+def test_restore_refuses_an_incomplete_backup(replica: Replica, target: Path, lost: str) -> None:
+    replica.append(60)
+    replica.snapshot(50)
+    segments(replica.log)[0].unlink()
+    replica.back_up(target)
+    if lost == "snapshot":
+        shutil.rmtree(next((target / "snapshots").iterdir()))
+    else:
+        segments(target / "log")[0].unlink()
+    with pytest.raises(BackupError, match="damaged"):
+        restored_last_index(target)
+
+
+def test_restore_syncs_the_snapshot(
+    replica: Replica, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica.append(3)
+    replica.snapshot(2)
+    replica.back_up(target)
+    synced = set()
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, lambda file: synced.add(os.fstat(file).st_ino))
+    new = Replica(tmp_path / "new")
+    restore_replica(target, new.config)
+    paths = [new.directory / "snapshots", *(new.directory / "snapshots").rglob("*")]
+    assert len(paths) == 4
+    assert [path for path in paths if path.stat().st_ino not in synced] == []
+
+
+def test_an_interrupted_restore_leaves_no_log_to_start_from(
+    replica: Replica, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica.append(3)
+    replica.back_up(target)
+    new = Replica(tmp_path / "new")
+
+    def interrupt(*_: object) -> None:
+        assert not new.log.exists()  # a process that is killed here cleans nothing up
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restore, "write_joining", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            restore_replica(target, new.config)
+    assert restored_last_index(target) == 3
+
+
+def test_two_backups_cannot_write_to_one_folder(replica: Replica, target: Path) -> None:
+    replica.append(3)
+
+    def second_backup(_done: int, _total: int) -> None:
+        with pytest.raises(StoreError, match="in use"):
+            replica.back_up(target)
+
+    replica.back_up(target, progress=second_backup)
+    assert restored_last_index(target) == 3

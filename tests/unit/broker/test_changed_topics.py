@@ -1,0 +1,23 @@
+"""What is remembered of changed topics."""
+
+from broker.cluster.registration import ChangedTopics
+
+
+def test_changes_since_a_version():
+    changes = ChangedTopics()
+    assert changes.since(0) == []
+    changes.note(["b"])
+    changes.note(["a", "c"])
+    changes.note(["b"])
+    assert [changes.since(version) for version in range(4)] == [["a", "b", "c"]] * 2 + [["b"], []]
+
+
+def test_what_is_forgotten_is_said_to_be():
+    changes = ChangedTopics(changes_max=2)
+    for name in "abc":
+        changes.note([name])
+    assert changes.since(0) is None
+    assert changes.since(1) == ["b", "c"]
+    changes.note_all()
+    assert changes.since(3) is None
+    assert changes.since(4) == []

@@ -1,0 +1,133 @@
+"""Whoever keeps something of the replicated state in memory must hear of an installed snapshot.
+
+Applied entries say what they change; a snapshot replaces everything at once. So every class of the
+broker that sees the state and remembers anything stands in a table here, with what makes that right
+after an installation. A new one, or a new attribute, fails until somebody has thought about it.
+"""
+
+import ast
+import re
+from pathlib import Path
+
+BROKER = Path(__file__).parents[3] / "broker"
+# Who is given one of these can read the state.
+SIGHTS = {
+    "AppliedState",
+    "KeyIndex",
+    "RowReader",
+    "State",
+    "StateStore",
+    "Stores",
+}
+
+FORGETS = "forgets by itself: RowReader.on_replaced"
+TOLD = "told by Broker._on_replaced"
+LEADS = "only of use to a leader, who begins anew with each term and is never given a snapshot"
+
+KEPT = {
+    "access/guard.py:Guard": (TOLD, "_people _stored"),
+    "delays/delivery.py:TimerDelivery": (LEADS, None),
+    "disk/installing.py:Installer": ("installs the snapshot", "_catching_up _task"),
+    "disk/snapshotting.py:Snapshotter": ("its own copies", "_is_checked _took_s"),
+    "group/registration.py:Registrar": (TOLD, "_body _tasks _topics_changed_ms _users_version"),
+    "grpc/groups.py:Groups": ("what others say", "_asked _nameservers _routes _served"),
+    "grpc/receiving.py:_Reception": ("one call", None),
+    "grpc/renewal.py:Renewal": ("what consumers hold by their receipts", "_runs"),
+    "delays/recall.py:RecallProcessor": (LEADS, None),
+    "disk/unread.py:UnreadWatch": ("one look", None),
+    "insight/backlogs.py:Backlogs": ("a stored message keeps its time", "_known"),
+    "disk/ages.py:SegmentAges": ("files of the log, for one term", None),
+    "members/assignment.py:AssignmentProcessor": ("what nameservers say", "_routes"),
+    "members/clients.py:ClientProcessor": (
+        "who is connected here",
+        "_asked _changed _connections _fingerprints _leader_before _released _reminder _timer",
+    ),
+    "popping/holding.py:PopHolds": (LEADS, None),
+    "popping/pop.py:PopProcessor": (LEADS, None),
+    "reading/pull.py:PullProcessor": (
+        TOLD,
+        "_grown _replay_to _selected _timer _timer_due_ms",
+    ),
+    "replicated/group_time.py:GroupClock": (FORGETS, "_read _serves"),
+    "replicated/queue_locks.py:LockClock": (LEADS, None),
+    "replicated/offset_resets.py:PendingResets": (FORGETS, "_followed _pending"),
+    "replicated/live_settings.py:LiveSettings": ("of this replica alone", "_local"),
+    "replicated/state_machine.py:BrokerStateMachine": (FORGETS, "_clock_ms"),
+    "sending/appender.py:Appender": (LEADS, None),
+    "sending/lone_sends.py:LoneSends": (LEADS, None),
+    "sending/repeats_by_id.py:MessageIds": (LEADS, None),
+    "sending/short_sends.py:ShortSends": (
+        "compares the topic with the stored one each time",
+        "_destinations _turn",
+    ),
+    "topics/changes.py:TopicChanges": (LEADS, None),
+    "transactions/service.py:TransactionService": (LEADS, None),
+}
+_CONTAINERS = {"Counter", "OrderedDict", "defaultdict", "deque", "dict", "list", "set"}
+
+
+def _targets(node):
+    if isinstance(node, ast.Assign):
+        found = node.targets
+    elif isinstance(node, ast.AnnAssign | ast.AugAssign):
+        found = [node.target]
+    else:
+        return []
+    flat = [part for each in found for part in getattr(each, "elts", [each])]
+    return [
+        each.attr
+        for each in flat
+        if isinstance(each, ast.Attribute) and getattr(each.value, "id", "") == "self"
+    ]
+
+
+def _is_container(value):
+    made = ast.unparse(value.func) if isinstance(value, ast.Call) else ""
+    return made in _CONTAINERS or isinstance(value, ast.Dict | ast.List | ast.Set | ast.DictComp)
+
+
+def remembered(class_):
+    """The attributes that a class fills or sets after its beginning; None if it sees no state."""
+    methods = [
+        each for each in class_.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)
+    ]
+    begin = next((each for each in methods if each.name == "__init__"), None)
+    if begin is None:
+        return None
+    given = [*begin.args.args, *begin.args.kwonlyargs]
+    types = " ".join(ast.unparse(each.annotation) for each in given if each.annotation)
+    names = re.findall(r"\w+", types)
+    if SIGHTS.isdisjoint(names) and not any(name.endswith("Context") for name in names):
+        return None
+    return {
+        name
+        for method in methods
+        for node in ast.walk(method)
+        for name in _targets(node)
+        if method is not begin or _is_container(node.value)
+    }
+
+
+def test_whoever_remembers_something_of_the_state_hears_of_a_snapshot():
+    found, sources = {}, {}
+    for path in sorted(BROKER.rglob("*.py")):
+        source = path.read_text()
+        for class_ in ast.parse(source).body:
+            if isinstance(class_, ast.ClassDef) and (names := remembered(class_)):
+                name = f"{path.relative_to(BROKER)}:{class_.name}"
+                found[name] = names
+                sources[name] = ast.get_source_segment(source, class_)
+    assert found.keys() == KEPT.keys()
+    for name, (why, names) in KEPT.items():
+        if names is not None:
+            assert found[name] == set(names.split()), f"{name} ({why}): does this still hold?"
+        assert (why == FORGETS) == (".on_replaced(" in sources[name]), name
+
+
+def test_the_table_would_notice_a_new_one():
+    filled = "class A:\n def __init__(self, rows: RowReader):\n  self._known = {}\n"
+    late = "class B:\n def __init__(self, store: StateStore | None):\n  self._a = None\n"
+    late += " async def load(self):\n  self._a, b = 1, 2\n"
+    blind = "class C:\n def __init__(self, name: str):\n  self._known = {}\n"
+    classes = ast.parse(filled + late + blind).body
+    assert [remembered(class_) for class_ in classes] == [{"_known"}, {"_a"}, None]

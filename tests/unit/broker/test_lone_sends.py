@@ -1,0 +1,56 @@
+"""Messages of 5.x clients: answered when committed, and stored once however often they come."""
+
+from types import SimpleNamespace
+
+from broker.append.deduplication import MessageIds
+from broker.replicated.messages_command import EncodedMessage
+from broker.send.grpc_fast_path import LoneMessage, LoneSends
+from tests.unit.broker.test_appender import TOPIC, scripted, turn
+
+KEY = "01" + "A" * 16 + "0" * 16
+
+
+class Index:
+    """A key index that holds nothing: nothing is applied."""
+
+    def highest_unique_key(self, _topic_id, _beginning, _length):
+        return ""
+
+    def find_by_key(self, _topic_id, _key, *, unique):
+        return []
+
+
+def test_a_message_that_was_answered_and_not_applied_is_not_stored_again():
+    heard, left = [], []
+
+    async def script(bench):
+        bench.raft.serve(1)
+        ids = bench.appender.message_ids = MessageIds(Index(), None)
+        context = SimpleNamespace(
+            appender=bench.appender,
+            clock=bench.clock,
+            gate=SimpleNamespace(check=lambda: None),
+            counters=SimpleNamespace(deduplicated=0),
+            statistics=SimpleNamespace(stored=lambda *_, **__: None),
+        )
+        intake = SimpleNamespace(compose=lambda *_: EncodedMessage(bytes(100), 0, KEY.encode()))
+        sends = LoneSends(context, intake, ids)
+        message = LoneMessage(KEY, "", "", "", "", 0, b"body")
+
+        def take(name):
+            def stored(first, _places, error):
+                heard.append((name, first, error))
+
+            sends.take(TOPIC, message, bytes(8), stored, lambda: left.append(name))
+
+        take("first")
+        await turn()
+        bench.raft.commit()
+        assert (heard, left) == ([("first", 0, None)], ["first"])
+        take("again")
+        await turn()
+        assert len(heard) == 1
+        bench.raft.decide()
+        assert heard == [("first", 0, None), ("again", 0, None)]
+
+    assert len(scripted(script).raft.bodies) == 1

@@ -1,0 +1,151 @@
+"""Gathering consumer offsets into one entry."""
+
+import asyncio
+
+import pytest
+
+from broker.append.write_gate import WriteGate
+from broker.offsets import commit_batcher as offset_commits
+from broker.offsets.commit_batcher import GATHER_MAX, OffsetCommits
+from broker.replicated.commands import decode_entry
+from broker.replicated.metadata_commands import offsets_of
+from dledger.errors import (
+    CommitTimeoutError,
+    FlowControlError,
+    NotLeaderError,
+)
+from tests.support.waiting import until
+
+
+class ScriptedRaft:
+    """Takes proposals and answers them when told."""
+
+    is_serving = True
+    leader_id = None
+    term = 1
+    pending_bytes = 0
+    is_log_full = False
+    full_replicas = ()
+
+    def __init__(self):
+        self.proposals = []
+        self.refusal = None
+
+    def propose(self, command, callback):
+        if self.refusal is not None:
+            raise self.refusal
+        self.proposals.append((offsets_of(decode_entry(command)), callback))
+
+
+def commits_for(raft, gather_ms=5):
+    gate = WriteGate(raft, disk_free_min_bytes=0, pending_bytes_max=100)
+    return OffsetCommits(raft, gate, gather_ms=gather_ms)
+
+
+def test_what_gathers_becomes_one_entry_and_the_last_offset_counts():
+    async def run():
+        raft, answers = ScriptedRaft(), []
+        commits = commits_for(raft)
+        for offset in (1, 2, 3):
+            commits.add("g", "t", 0, offset, answers.append)
+        commits.add("g", "t", 1, 9)
+        assert raft.proposals == []
+        await until(lambda: raft.proposals)
+        ((offsets, callback),) = raft.proposals
+        assert [tuple(o) for o in offsets] == [("g", "t", 0, 3), ("g", "t", 1, 9)]
+        assert answers == []
+        callback(2, None)
+        assert answers == [None, None, None]
+
+    asyncio.run(run())
+
+
+def test_what_is_under_way_is_known_until_its_entry_is_applied():
+    async def run():
+        raft = ScriptedRaft()
+        commits = commits_for(raft)
+
+        def under_way():
+            return commits.under_way("g", "t", 0)
+
+        assert under_way() is None
+        for offset in (20, 5, 20):  # somebody went back, and came again
+            commits.add("g", "t", 0, offset)
+            assert under_way() == offset
+            commits.flush()
+            assert under_way() == offset
+        first, second, third = (callback for _, callback in raft.proposals)
+        first(1, None)
+        second(1, None)
+        assert under_way() == 20
+        third(1, None)
+        assert under_way() is None
+
+    asyncio.run(run())
+
+
+def test_a_full_gathering_does_not_wait():
+    async def run():
+        raft = ScriptedRaft()
+        commits = commits_for(raft, gather_ms=60_000)
+        for queue_id in range(GATHER_MAX):
+            commits.add("g", "t", queue_id, 0)
+        assert [len(offsets) for offsets, _ in raft.proposals] == [GATHER_MAX]
+        commits.close()
+
+    asyncio.run(run())
+
+
+def test_errors_reach_everybody_who_waits():
+    async def run():
+        raft, answers = ScriptedRaft(), []
+        commits = commits_for(raft)
+        commits.add("g", "t", 0, 1, answers.append)
+        commits.flush()
+        error = CommitTimeoutError("no majority")
+        raft.proposals[0][1](None, error)
+        raft.refusal = NotLeaderError("b", 2)
+        commits.add("g", "t", 0, 2, answers.append)
+        commits.add("g", "t", 1, 2)
+        commits.flush()
+        assert answers == [error, raft.refusal]
+        commits.flush()
+        assert len(answers) == 2
+
+    asyncio.run(run())
+
+
+def test_a_closed_gate_refuses_at_once():
+    async def run():
+        raft = ScriptedRaft()
+        commits = commits_for(raft)
+        raft.is_serving = False
+        with pytest.raises(NotLeaderError):
+            commits.add("g", "t", 0, 1)
+        raft.is_serving, raft.pending_bytes = True, 100
+        with pytest.raises(FlowControlError):
+            commits.add("g", "t", 0, 1)
+        commits.flush()
+        assert raft.proposals == []
+
+    asyncio.run(run())
+
+
+def test_how_many_may_wait_is_bounded(monkeypatch):
+    monkeypatch.setattr(offset_commits, "WAITERS_MAX", 2)
+
+    async def run():
+        raft, answers = ScriptedRaft(), []
+        commits = commits_for(raft)
+        for offset in (1, 2):
+            commits.add("g", "t", 0, offset, answers.append)
+        with pytest.raises(FlowControlError):
+            commits.add("g", "t", 0, 3, answers.append)
+        commits.flush()
+        ((offsets, callback),) = raft.proposals
+        assert [tuple(o) for o in offsets] == [("g", "t", 0, 2)], "what was refused is not taken"
+        callback(1, None)
+        commits.add("g", "t", 0, 3, answers.append)
+        commits.close()
+
+    asyncio.run(run())

@@ -1,0 +1,146 @@
+"""Acknowledgements that gather while others are on their way."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from broker.pop.pending_acks import IN_FLIGHT_MAX, PLACES_MAX, PopAcks, UnderWay
+from broker.replicated.command_types import CommandType
+from broker.replicated.commands import decode_entry
+from broker.replicated.pop_commands import Ack, Acked
+from broker.replicated.pop_table import SPAN_MAX, RunKey, pack_bits
+from dledger.errors import DLedgerError, FlowControlError, NotLeaderError
+from tests.support.virtual_loop import run_virtual
+
+
+class Raft:
+    """Answers when the test says so."""
+
+    term = applied_index = last_index = 1
+
+    def __init__(self) -> None:
+        self.proposed: list[tuple[bytes, Callable[[Any, Any], None]]] = []
+
+    def propose(self, command: bytes, callback: Callable[[Any, Any], None]) -> None:
+        self.proposed.append((command, callback))
+
+    async def answer_all(self) -> None:
+        await asyncio.sleep(0)
+        while self.proposed:
+            command, callback = self.proposed.pop(0)
+            assert command[0] == CommandType.ACK_MESSAGES
+            callback((int(Acked.DONE),) * len(decode_entry(command).acks), None)
+            await asyncio.sleep(0)
+
+
+class Gate:
+    def check(self) -> None:
+        pass
+
+
+def ack_of(start: int, count: int = 1) -> Ack:
+    return Ack("g", "t", 0, RunKey(start, 1), pack_bits((1 << count) - 1))
+
+
+def test_the_work_for_each_does_not_grow_with_how_many_there_are() -> None:
+    """Tens of thousands under way once cost seconds in one turn: no heartbeat left meanwhile."""
+
+    async def main() -> None:
+        raft = Raft()
+        under_way = UnderWay(raft, raft)
+        acks = PopAcks(raft, Gate(), under_way)  # type: ignore[arg-type]
+        done: list[Acked | None] = []
+        began = time.process_time()
+        for start in range(60_000):
+            acks.add(ack_of(start), lambda acked, _error: done.append(acked))
+        acks.add(ack_of(7), lambda acked, _error: done.append(acked))
+        assert ("g", "t", 0, 7) in under_way
+        await raft.answer_all()
+        assert done == [Acked.DONE] * 60_001
+        assert ("g", "t", 0, 7) not in under_way
+        assert time.process_time() - began < 8.0
+
+    asyncio.run(main())
+
+
+def test_how_many_messages_are_under_way_is_bounded() -> None:
+    async def main() -> None:
+        raft = Raft()
+        under_way = UnderWay(raft, raft)
+        acks = PopAcks(raft, Gate(), under_way)  # type: ignore[arg-type]
+        done: list[Acked | None] = []
+        with pytest.raises(FlowControlError):
+            for number in range(PLACES_MAX):
+                acks.add(ack_of(number * SPAN_MAX, SPAN_MAX), lambda acked, _e: done.append(acked))
+        assert len(done) == 0
+        await raft.answer_all()
+        assert len(done) == PLACES_MAX // SPAN_MAX
+        acks.add(ack_of(0), lambda acked, _error: done.append(acked))
+        await raft.answer_all()
+        assert len(done) == PLACES_MAX // SPAN_MAX + 1
+
+    asyncio.run(main())
+
+
+def test_everybody_hears_of_a_refused_entry_and_nothing_stays_under_way() -> None:
+    class Refusing(Raft):
+        def propose(self, command: bytes, callback: Callable[[Any, Any], None]) -> None:
+            raise NotLeaderError(None, 2)
+
+    async def main() -> None:
+        raft = Refusing()
+        under_way = UnderWay(raft, raft)
+        acks = PopAcks(raft, Gate(), under_way)  # type: ignore[arg-type]
+        errors: list[DLedgerError | None] = []
+        for start in range(2):
+            acks.add(ack_of(start), lambda _acked, error: errors.append(error))
+        await raft.answer_all()
+        assert [type(error) for error in errors] == [NotLeaderError] * 2
+        assert len(under_way) == 0
+
+    asyncio.run(main())
+
+
+def test_what_arrives_while_entries_are_on_their_way_waits_for_the_next() -> None:
+    async def main() -> None:
+        raft = Raft()
+        acks = PopAcks(raft, Gate(), UnderWay(raft, raft))  # type: ignore[arg-type]
+        done: list[Acked | None] = []
+        for start in range(IN_FLIGHT_MAX + 3):
+            acks.add(ack_of(start), lambda acked, _error: done.append(acked))
+            await asyncio.sleep(0)
+        assert len(raft.proposed) == IN_FLIGHT_MAX
+        await raft.answer_all()
+        assert len(done) == IN_FLIGHT_MAX + 3
+
+    asyncio.run(main())
+
+
+def test_patient_ones_share_an_entry_and_leave_with_the_first_that_is_not() -> None:
+    async def main() -> None:
+        raft = Raft()
+        acks = PopAcks(raft, Gate(), UnderWay(raft, raft))  # type: ignore[arg-type]
+        done: list[Acked | None] = []
+
+        async def add(start: int, patience_s: float) -> list[int]:
+            acks.add(ack_of(start), lambda acked, _error: done.append(acked), patience_s)
+            await asyncio.sleep(0.01)
+            return [len(decode_entry(command).acks) for command, _ in raft.proposed]
+
+        assert await add(1, 60) == []
+        assert await add(2, 50) == []
+        assert await add(3, 0) == [3]
+        assert await add(4, 60) == [3]
+        await raft.answer_all()
+        assert await add(5, 0.05) == []
+        await asyncio.sleep(0.05)
+        assert len(raft.proposed) == 1
+        await raft.answer_all()
+        assert len(done) == 5
+
+    run_virtual(main())

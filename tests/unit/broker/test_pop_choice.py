@@ -1,0 +1,207 @@
+"""What a pop takes of a queue."""
+
+from broker.pop import selection as pop_choice
+from broker.pop.request_state import is_worth
+from broker.replicated.commands import encode_commit_offsets, encode_delete_group, encode_put_group
+from broker.replicated.pop_commands import Ack, AckMessages, Change, ChangeVisibility
+from broker.replicated.pop_table import POP, pack_bits
+from dledger.model import GroupConfig
+from tests.support.pop_queue import PopQueue as State
+
+
+def offsets(choice):
+    return [message.offset for message in choice.messages]
+
+
+def earlier(choice):
+    return [message.earlier for message in choice.messages]
+
+
+def test_new_messages_come_in_order_and_up_to_the_limits(tmp_path):
+    state = State(tmp_path, 100)
+    choice, _ = state.pop(count_max=3)
+    assert offsets(choice) == [0, 1, 2] and choice.rest == 97
+    assert offsets(state.choose(bytes_max=250)) == [3, 4]
+    assert offsets(state.choose(bytes_max=1)) == [3], "one message comes whatever its size"
+    assert len(state.choose(count_max=1000).messages) == 97
+
+
+def test_what_is_out_comes_again_before_what_is_new(tmp_path):
+    state = State(tmp_path, 10)
+    state.pop(count_max=2)
+    state.pop(now_ms=50, count_max=2)
+    assert offsets(state.choose(99)) == [4, 5, 6, 7, 8, 9]
+    choice = state.choose(100, count_max=3)
+    assert offsets(choice) == [0, 1, 4] and choice.visible_ms == 150
+    again, _ = state.pop(100, count_max=2)
+    assert offsets(again) == [0, 1]
+    again, _ = state.pop(200, count_max=7)
+    assert offsets(again) == [0, 1, 2, 3, 4, 5, 6], "of several pops, and what is new"
+    assert earlier(again) == [2, 2, 1, 1, 0, 0, 0]
+    assert earlier(state.choose(300)) == [3, 3, 2, 2, 1, 1, 1, 0, 0, 0]
+
+
+def test_among_older_programs_only_those_given_out_as_often_go_together(tmp_path):
+    state = State(tmp_path, 10, level=0)
+    state.pop(count_max=2)
+    state.pop(now_ms=50, count_max=2)
+    assert offsets(state.choose(100)) == [0, 1]
+    again, _ = state.pop(150)
+    assert offsets(again) == [0, 1, 2, 3]
+    later, _ = state.pop(150, count_max=4)
+    assert offsets(later) == [4, 5, 6, 7]
+    mixed = state.choose(260)
+    assert len(set(earlier(mixed))) == 1 and earlier(mixed)[0] in (1, 2)
+
+
+def test_what_comes_again_from_far_behind_comes_alone(tmp_path):
+    state = State(tmp_path, 5000)
+    state.pop(count_max=1)
+    for _ in range(9):
+        _, key = state.pop(50, count_max=256, invisible_ms=1000)
+        state.machine.apply(AckMessages([Ack("g", "t", 0, key, pack_bits((1 << 256) - 1))]))
+    assert offsets(state.choose(100)) == [0]
+
+
+def test_a_filter_skips_and_its_skipping_is_kept(tmp_path):
+    state = State(tmp_path, 30)
+    choice, _ = state.pop(codes=frozenset({2}), count_max=4)
+    assert offsets(choice) == [2, 5, 8, 11] and choice.part.stop == 14
+    none = state.choose(codes=frozenset({9}))
+    assert not none.messages and none.skipped == 16 and none.part.stop == 30
+
+
+def test_a_run_covers_a_bounded_range(tmp_path):
+    state = State(tmp_path, 5000)
+    choice = state.choose(test=lambda at, _size: at in (0, 50_000, 110_000, 130_000))
+    assert offsets(choice) == [0, 500]
+    choice = state.choose(codes=frozenset({0}), count_max=1000)
+    assert choice.messages[-1].offset < 1024
+
+
+def test_what_is_gone_or_no_longer_wanted_is_dropped(tmp_path):
+    state = State(tmp_path, 10)
+    state.pop(count_max=6)
+    state.bounds = (2, 10)
+    choice, _ = state.pop(100, codes=frozenset({0}))
+    assert offsets(choice) == [3, 6, 9]
+    assert state.consumer_offset("g", "t", 0) == 3
+    assert not state.choose(150).messages
+
+
+def test_a_group_that_was_moved_begins_there(tmp_path):
+    state = State(tmp_path, 10)
+    state.pop(count_max=4)
+    for offset, expected in ((7, [7, 8, 9]), (1, list(range(1, 10))), (99, [])):
+        state.machine.apply(encode_commit_offsets([("g", "t", 0, offset)]))
+        assert offsets(state.choose(0)) == expected
+
+
+def test_order_blocks_and_an_attempt_repeats(tmp_path):
+    state = State(tmp_path, 10)
+    _, key = state.pop(order=True, attempt_id="", count_max=3)
+    assert not state.choose(50, order=True).messages
+    state.machine.apply(AckMessages([Ack("g", "t", 0, key, pack_bits(0b011))]))
+    assert not state.choose(50, order=True).messages, "the last one is out still"
+    assert offsets(state.choose(100, order=True, count_max=2)) == [2, 3], "and nothing before it"
+    state.pop(100, order=True, attempt_id="a", count_max=1)
+    assert not state.choose(150, order=True, attempt_id="b").messages
+    for _ in range(3):
+        again, _ = state.pop(150, order=True, attempt_id="a", count_max=1)
+        assert offsets(again) == [2] and earlier(again) == [1], "an attempt counts once"
+    again, _ = state.pop(250, order=True, attempt_id="b", count_max=2)
+    assert offsets(again) == [2, 3] and earlier(again) == [2, 0]
+
+
+def test_among_older_programs_each_attempt_counts(tmp_path):
+    state = State(tmp_path, 10, level=0)
+    state.pop(order=True, attempt_id="a", count_max=1)
+    again, _ = state.pop(50, order=True, attempt_id="a")
+    assert offsets(again) == [0] and earlier(again) == [1]
+
+
+def test_in_order_what_is_done_with_does_not_stop_what_lies_behind(tmp_path):
+    state = State(tmp_path, 5)
+    state.pop(order=True, count_max=1)
+    choice = state.choose(100, order=True, codes=frozenset({1}))
+    assert offsets(choice) == [1, 4]
+
+
+def test_the_dead_are_named_and_not_given_out(tmp_path):
+    state = State(tmp_path, 3)
+    state.pop(count_max=2)
+    choice = state.choose(100, deliveries_max=lambda at, _size: 1 if at == 0 else None)
+    assert offsets(choice) == [1, 2]
+    assert [(dead.offset, dead.deliveries) for dead in choice.dead] == [(0, 1)]
+
+
+def test_thousands_of_messages_that_are_kept_longer_do_not_stop_what_is_new(tmp_path):
+    state = State(tmp_path, 3000)
+    for _ in range(10):
+        choice, key = state.pop(count_max=256)
+        changes = [Change("g", "t", 0, key, offset, 60_000) for offset in offsets(choice)]
+        state.machine.apply(ChangeVisibility(1, changes))
+    assert offsets(state.choose(50, count_max=2)) == [2560, 2561]
+
+
+def test_too_much_out_stops_what_is_new(tmp_path, monkeypatch):
+    monkeypatch.setattr(pop_choice, "RUNS_MAX", 2)
+    state = State(tmp_path, 10)
+    state.pop(count_max=1)
+    _, key = state.pop(count_max=1)
+    full = state.choose(50)
+    assert full.is_full and not full.messages and full.visible_ms == 100
+    state.machine.apply(AckMessages([Ack("g", "t", 0, key, b"\1")]))
+    assert state.choose(50, count_max=1).messages
+
+
+def test_the_cost_does_not_depend_on_the_backlog(tmp_path):
+    state = State(tmp_path, 10_000_000)
+    state.pop(count_max=16)
+    assert state.read_max == 16
+
+
+def test_in_order_nothing_passes_what_is_out_or_dead(tmp_path):
+    state = State(tmp_path, 5)
+    _, key = state.pop(order=True, count_max=3)
+    longer = Change("g", "t", 0, key, 0, 500)
+    state.machine.apply(ChangeVisibility(0, [longer]))
+    assert not state.choose(100, order=True).messages, "the first is out still"
+    assert offsets(state.choose(500, order=True)) == [0, 1, 2, 3, 4]
+    dead = state.choose(500, order=True, deliveries_max=lambda at, _size: 1 if at == 0 else None)
+    assert not dead.messages and [entry.offset for entry in dead.dead] == [0]
+
+
+def test_in_order_what_came_again_alone_still_comes_first(tmp_path):
+    state = State(tmp_path, 5)
+    state.pop(order=True, count_max=3)
+    again, _ = state.pop(100, order=True, count_max=1)
+    assert offsets(again) == [0]
+    assert not state.choose(150, order=True).messages
+    assert offsets(state.choose(200, order=True)) == [0, 1, 2, 3, 4]
+
+
+def test_a_look_that_ends_early_is_noted_so_that_the_next_one_gets_further(tmp_path, monkeypatch):
+    monkeypatch.setattr(pop_choice, "UNITS_SCANNED_MAX", 6)
+    state = State(tmp_path, 10)
+    state.pop(count_max=1)
+    choice = state.choose(codes=frozenset({77}))
+    assert not choice.messages
+    assert choice.is_unfinished and is_worth(choice)
+    assert choice.part.stop == 7
+
+
+def test_a_deleted_group_leaves_nothing_of_what_it_popped(tmp_path):
+    def rows():
+        return list(state.rows.scan(POP, b"", limit=100))
+
+    state = State(tmp_path, 10)
+    state.group = "gg"
+    state.pop(count_max=2)
+    before = rows()
+    state.group = "g"
+    state.machine.apply(encode_put_group(GroupConfig(name="g")))
+    state.pop(count_max=3)
+    assert len(rows()) > len(before) > 0
+    state.machine.apply(encode_delete_group("g"))
+    assert rows() == before

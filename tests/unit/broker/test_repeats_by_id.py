@@ -1,0 +1,201 @@
+"""Messages known by their ids: stored once, and mostly without a look into the index."""
+
+import asyncio
+import random
+
+import pytest
+
+from broker.append.deduplication import MessageId, MessageIds
+from dledger.errors import CommitTimeoutError, NotLeaderError
+from dledger.message import encode_properties, encode_stored
+
+TOPIC = 3
+
+
+class Store:
+    """What is applied: a key index, and the messages."""
+
+    timers = None
+
+    def __init__(self):
+        self.keys = {}
+        self.looks = 0
+
+    def put(self, key):
+        self.keys[key] = len(self.keys) * 1000 + 1
+
+    def find_by_key(self, topic_id, key, *, unique):
+        assert (topic_id, unique) == (TOPIC, True)
+        self.looks += 1
+        return [self.keys[key]] if key in self.keys else []
+
+    def highest_unique_key(self, topic_id, beginning, length):
+        assert topic_id == TOPIC
+        alike = [key for key in self.keys if key.startswith(beginning) and len(key) == length]
+        return max(alike, default="")
+
+    def view(self, physical_offset):
+        [key] = [key for key, at in self.keys.items() if at == physical_offset]
+        return memoryview(
+            encode_stored(
+                topic=b"t",
+                queue_id=0,
+                flag=0,
+                queue_offset=physical_offset // 1000,
+                physical_offset=physical_offset,
+                sys_flag=0,
+                born_timestamp_ms=0,
+                born_host=bytes(8),
+                store_timestamp_ms=0,
+                store_host=bytes(8),
+                reconsume_times=0,
+                prepared_transaction_offset=0,
+                body=b"",
+                properties=encode_properties({"UNIQ_KEY": key}),
+            )
+        )
+
+
+def official(process, number):
+    return f"01{process:016X}{number:016X}"
+
+
+def known(key):
+    return MessageId("t", key, TOPIC)
+
+
+async def outcomes(calls):
+    for _ in range(3):
+        await asyncio.sleep(0)
+    return calls
+
+
+def test_ids_that_count_up_need_no_look():
+    async def run():
+        store = Store()
+        ids = MessageIds(store, store)
+        for number in range(1, 100):
+            for process in (1, 2):
+                message_id = known(official(process, number))
+                assert not ids.repeats(message_id, None)
+                attempt = ids.begin(message_id)
+                store.put(message_id.unique_key)
+                ids.end(attempt, 0, [0], None)
+        assert store.looks == 0
+        assert not ids.repeats(known("odd"), None)
+        assert store.looks == 1
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("processes_max", [1, 100])
+@pytest.mark.parametrize("seed", range(30))
+def test_whatever_comes_in_whatever_order_is_stored_once(monkeypatch, seed, processes_max):
+    monkeypatch.setattr("broker.append.deduplication._PROCESSES_MAX", processes_max)
+    chance = random.Random(seed)
+
+    async def run():
+        store = Store()
+        ids = MessageIds(store, store)
+        under_way = {}
+        told = []
+        for _ in range(300):
+            dice = chance.random()
+            if dice < 0.6:
+                key = official(chance.randrange(4), chance.randrange(60))
+                seen = key in store.keys or key in under_way
+                repeats = ids.repeats(known(key), lambda *outcome, key=key: told.append(key))
+                assert repeats == seen, f"seed {seed}"
+                if not repeats:
+                    under_way[key] = ids.begin(known(key))
+            elif dice < 0.95 and under_way:
+                key = chance.choice(sorted(under_way))
+                attempt = under_way.pop(key)
+                if chance.random() < 0.8:
+                    store.put(key)
+                    ids.end(attempt, 0, [0], None)
+                else:  # certainly not stored: it may come again
+                    ids.end(attempt, -1, [], NotLeaderError())
+            elif not under_way:  # another term: what was under way is applied, or gone
+                ids.begin_term()
+        await outcomes(told)
+
+    asyncio.run(run())
+
+
+def test_who_comes_again_gets_the_outcome_of_the_first():
+    async def run():
+        store = Store()
+        ids = MessageIds(store, store)
+        calls = []
+
+        def callback(*outcome):
+            calls.append(outcome)
+
+        message_id = known(official(1, 1))
+        assert not ids.repeats(message_id, callback)
+        attempt = ids.begin(message_id)
+        assert ids.repeats(message_id, callback)
+        ids.end(attempt, 7, [5], None)
+        assert calls == [(7, [5], None)]
+        store.put(message_id.unique_key)
+        assert ids.repeats(message_id, callback)
+        assert (await outcomes(calls))[1:] == [(0, [1], None)]
+
+    asyncio.run(run())
+
+
+def test_nothing_is_stored_while_an_attempt_may_still_be_applied(monkeypatch):
+    monkeypatch.setattr("broker.append.deduplication.RECHECK_S", 0)
+
+    async def run():
+        store = Store()
+        ids = MessageIds(store, store)
+        calls = []
+        message_id = known(official(1, 1))
+        assert not ids.repeats(message_id, None)
+        ids.end(ids.begin(message_id), -1, [], CommitTimeoutError("slow"))
+        assert ids.repeats(message_id, lambda *outcome: calls.append(outcome))
+        await asyncio.sleep(0.01)
+        [(first, _, error)] = calls
+        assert (first, error.definite) == (-1, False)
+        ids.applied()  # a later one, and this was not before it
+        assert not ids.repeats(message_id, None)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("state", ["in flight", "overdue", "applied after a lower id"])
+def test_an_id_is_recognised_after_the_cache_of_highest_ids_overflows(monkeypatch, state):
+    monkeypatch.setattr("broker.append.deduplication._PROCESSES_MAX", 2)
+
+    async def run():
+        store = Store()
+        ids = MessageIds(store, store)
+        message_id = known(official(0, 2))
+        assert not ids.repeats(message_id, None)
+        attempt = ids.begin(message_id)
+        if state == "overdue":
+            ids.end(attempt, -1, [], CommitTimeoutError("slow"))
+        for process in range(1, 10):
+            assert not ids.repeats(known(official(process, 1)), None)
+        if state == "applied after a lower id":
+            assert not ids.repeats(known(official(0, 1)), None)
+            store.put(message_id.unique_key)
+            ids.end(attempt, 0, [0], None)
+        assert ids.repeats(message_id, lambda *_: None)
+
+    asyncio.run(run())
+
+
+def test_the_cache_of_highest_ids_stays_bounded(monkeypatch):
+    monkeypatch.setattr("broker.append.deduplication._PROCESSES_MAX", 4)
+    store = Store()
+    ids = MessageIds(store, store)
+    for process in range(100):
+        message_id = known(official(process, 1))
+        assert not ids.repeats(message_id, None)
+        attempt = ids.begin(message_id)
+        if process >= 10:  # the first ten stay in flight
+            ids.end(attempt, -1, [], NotLeaderError())
+        assert len(ids._highest) <= 10 + 4

@@ -1,0 +1,565 @@
+"""Which segments go, and what the state keeps of what is gone."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NoReturn
+
+import pytest
+
+from broker.disk import snapshot_scheduler
+from broker.disk.maintenance_thread import InlineMaintenance
+from broker.disk.retention import DatedSegment, Patience, Retention, choose_boundary
+from broker.disk.segment_age import before_marks
+from broker.disk.snapshot_scheduler import Snapshotter
+from broker.disk.stores import Stores
+from broker.replicated.command_types import CommandType
+from broker.replicated.commands import (
+    decode_entry,
+    encode_put_topic,
+    encode_trim_log,
+    encode_trim_queues,
+)
+from broker.replicated.feature_levels import NEWEST
+from broker.replicated.group_clock import GroupClock, apply_time
+from broker.replicated.state_machine import BrokerStateMachine
+from broker.replicated.timer_commands import deliver_prefix
+from broker.runtime.statistics import Counters
+from dledger.clock import ManualClock
+from dledger.errors import DiskFullError, OffsetOutOfRangeError
+from dledger.model import TopicConfig
+from jepsen_tests.simulated_files import SimulatedFileSystem
+from store.log.commit_log import CommitLog
+from store.log.config import StoreConfig
+from store.log.group_commit import InlineSyncWorker
+from store.log.segment import SegmentFacts
+from store.state import keys
+from store.state.garbage_collection import INDEX_SWEPT_MIN
+from store.state.snapshots import Snapshots
+from store.state.state_store import StateStore
+from tests.support.brokers import config_for
+from tests.support.waiting import until
+
+HOUR = 3_600_000
+
+
+def segments(*newest_hours: float | None) -> list[DatedSegment]:
+    """One segment of 100 bytes and 10 entries for each age of its newest message in hours."""
+    return [
+        DatedSegment(
+            SegmentFacts(100 * n, 100 * n + 100, 10 * n + 1, 10 * n + 10),
+            None if hours is None else int((1000 - hours) * HOUR),
+        )
+        for n, hours in enumerate(newest_hours)
+    ]
+
+
+def boundary(found: list[DatedSegment], **changes: int) -> int | None:
+    values = {
+        "now_ms": 1000 * HOUR,
+        "retention_ms": 72 * HOUR,
+        "bytes_max": 0,
+        "bytes_short": 0,
+        "log_bytes": 100 * len(found) + 50,
+        "index_max": 1000,
+        **changes,
+    }
+    return choose_boundary(found, **values)
+
+
+@pytest.mark.parametrize(
+    ("ages", "changes", "expected"),
+    [
+        ([], {}, None),
+        ([71, 50, 1], {}, None),
+        ([100, 73, 71], {}, 200),
+        ([100, 73, 72.5], {}, 300),
+        # A segment without messages is as old as the next one.
+        ([None, 73, 1], {}, 200),
+        ([None, 1], {}, None),
+        ([None, None], {}, None),
+        # A gap in time (a slow clock) protects what is behind it.
+        ([100, 1, 100], {}, 100),
+        # Entries that something needs.
+        ([100, 100, 100], {"index_max": 20}, 100),
+        ([100, 100, 100], {"index_max": 21}, 200),
+        ([100, 100, 100], {"index_max": 0}, None),
+        # Bytes: 350 in all.
+        ([1, 1, 1], {"bytes_max": 350}, None),
+        ([1, 1, 1], {"bytes_max": 349}, 100),
+        ([1, 1, 1], {"bytes_max": 149}, 300),
+        ([1, 1, 1], {"bytes_max": 1}, 300),
+        ([1, 1, 1], {"bytes_short": 1}, 100),
+        ([1, 1, 1], {"bytes_short": 101}, 200),
+        ([1, 1, 1], {"bytes_short": 101, "index_max": 11}, 100),
+    ],
+)
+def test_choice(ages: list[float | None], changes: dict[str, int], expected: int | None) -> None:
+    assert boundary(segments(*ages), **changes) == expected
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[StateStore]:
+    made = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
+    yield made
+    made.close()
+
+
+class Entry:
+    record = b""
+    term = 1
+
+    def __init__(self, index: int, body: bytes) -> None:
+        self.index, self.body = index, body
+
+
+def apply(store: StateStore, *bodies: bytes) -> list[object]:
+    machine = BrokerStateMachine(store)
+    return machine.apply([Entry(store.applied_index + 1 + n, b) for n, b in enumerate(bodies)])
+
+
+def fill(store: StateStore, count: int) -> int:
+    """Appends messages of 100 bytes at physical offsets 0, 100, ... with a key each."""
+    apply(store, encode_put_topic(TopicConfig(name="t")))
+    topic = store.topic("t")
+    assert topic is not None
+    with store.write() as batch:
+        units = b"".join(keys.UNIT.pack(100 * n, 100, 0) for n in range(count))
+        batch.append_units(topic.topic_id, 0, 0, units)
+        for n in range(count):
+            stem = keys.key_stem(topic.topic_id, b"key", unique=False)
+            batch.put_keys(len(stem) + 8, stem + keys.KEY_TAIL.pack(100 * n, 5))
+        batch.set_applied(store.applied_index + 1, 1)
+    return topic.topic_id
+
+
+def no_ops(store: StateStore, count: int) -> None:
+    for _ in range(count):
+        apply(store, b"\x01")
+
+
+def pairs(store: StateStore, name: str) -> int:
+    return sum(1 for _ in store._range(name, b""))
+
+
+def test_minimums_rise_and_never_fall(store: StateStore) -> None:
+    topic_id = fill(store, 100)
+    apply(store, encode_trim_queues([(topic_id, 0, 40), (99, 0, 5), (topic_id, 7, 5)]))
+    assert store.queue_bounds(topic_id, 0) == (40, 100)
+    assert store.queue_bounds(topic_id, 7) == (0, 0)
+    with pytest.raises(OffsetOutOfRangeError):
+        store.read_units(topic_id, 0, 39, 1)
+    assert store.read_units(topic_id, 0, 40, 1)[0].physical_offset == 4000
+    apply(store, encode_trim_queues([(topic_id, 0, 10)]))
+    assert store.queue_bounds(topic_id, 0) == (40, 100)
+    apply(store, encode_trim_queues([(topic_id, 0, 1000)]))
+    assert store.queue_bounds(topic_id, 0) == (100, 100)
+
+
+def test_an_emptied_queue_goes_on_at_its_maximum(store: StateStore) -> None:
+    topic_id = fill(store, 70)
+    apply(store, encode_trim_queues([(topic_id, 0, 70)]))
+    with store.write() as batch:
+        assert batch.append_units(topic_id, 0, 70, keys.UNIT.pack(7000, 100, 0)) == 71
+        batch.set_applied(store.applied_index + 1, 1)
+    assert store.queue_bounds(topic_id, 0) == (70, 71)
+    assert store.read_units(topic_id, 0, 70, 5)[0].physical_offset == 7000
+
+
+def test_what_is_gone_is_removed_in_small_steps_and_after_a_restart(tmp_path: Path) -> None:
+    store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
+    topic_id = fill(store, 32 * 1500)
+    apply(store, encode_trim_queues([(topic_id, 0, 32 * 1400 + 5)]))
+    apply(store, encode_trim_log(100 * (32 * 1400 + 5)))
+    assert store.retained_offset == 100 * (32 * 1400 + 5)
+    digest = store.digest()
+    assert 100 < pairs(store, "consume_queue") <= 1500 - 512
+    found = store.find_by_key(topic_id, "key", unique=False, limit=100_000)
+    assert len(found) == 32 * 100 - 5
+    store.close(clean=False)
+    store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
+    assert store.queue_bounds(topic_id, 0) == (32 * 1400 + 5, 32 * 1500)
+    no_ops(store, 60)
+    assert pairs(store, "consume_queue") == 100
+    assert pairs(store, "key_index") == 32 * 100 - 5
+    assert pairs(store, "garbage") == 0
+    # Only the applied index differs: what was removed did not count before.
+    with store.write() as batch:
+        batch.set_applied(store.applied_index - 60, 1)
+    assert store.digest() == digest
+    store.close()
+
+
+@pytest.mark.parametrize("put_count", [500, 4000])
+def test_the_key_index_stays_level_however_often_retention_moves_on(
+    store: StateStore, put_count: int
+) -> None:
+    """Many small transactions and few large ones; a pass takes longer than retention waits."""
+    apply(store, encode_put_topic(TopicConfig(name="t")))
+    live = 20 * put_count
+    most = written = 0
+    while written < 8 * live:
+        with store.write() as batch:
+            for producer in (b"a", b"m", b"z"):
+                stem = keys.key_stem(1, producer, unique=True)
+                for n in range(put_count // 3):
+                    offset = 100 * (written + 3 * n)
+                    batch.put_keys(len(stem) + 8, stem + keys.KEY_TAIL.pack(offset, 5))
+            written += put_count
+            batch.set_retained(100 * max(0, written - live))
+            batch.set_applied(store.applied_index + 1, 1)
+        most = max(most, pairs(store, "key_index"))
+    assert live * 0.95 < most < 1.7 * live
+
+
+def test_a_pass_that_retention_overtakes_is_followed_by_another(store: StateStore) -> None:
+    count = 3 * INDEX_SWEPT_MIN
+    fill(store, count)
+    apply(store, encode_trim_log(100 * 5))
+    apply(store, encode_trim_log(100 * (count - 7)))
+    assert pairs(store, "key_index") > count - 10
+    no_ops(store, 10)
+    assert pairs(store, "key_index") == 7
+
+
+def test_a_trimmed_queue_of_a_deleted_topic(store: StateStore) -> None:
+    topic_id = fill(store, 32 * 3)
+    apply(store, encode_trim_queues([(topic_id, 0, 64)]))
+    from broker.replicated.commands import encode_delete_topic
+
+    apply(store, encode_trim_queues([(topic_id, 0, 70)]), encode_delete_topic("t"))
+    no_ops(store, 3)
+    assert pairs(store, "consume_queue") == pairs(store, "garbage") == 0
+    assert store.queue_bounds(topic_id, 0) == (0, 0)
+
+
+def follower(
+    match_index: int, *, connected: int = 1, snapshot_index: int = 0, snapshot_bytes: int = 0
+) -> dict[str, int]:
+    return {
+        "match_index": match_index,
+        "connected": connected,
+        "snapshot_index": snapshot_index,
+        "snapshot_bytes": snapshot_bytes,
+    }
+
+
+def test_the_log_is_kept_for_connected_followers_only() -> None:
+    patience = Patience(60)
+    assert patience.needed_index(0, None, {}) is None
+    progress = {"b": follower(7), "c": follower(3, connected=0)}
+    assert patience.needed_index(0, 5, progress) == 7
+    assert patience.needed_index(1000, 5, progress) == 7
+
+
+def test_a_follower_that_takes_nothing_is_waited_for_only_so_long() -> None:
+    patience = Patience(60)
+    progress = {"b": follower(7), "c": follower(90)}
+    assert patience.needed_index(0, None, progress) == 7
+    assert patience.needed_index(100, 10, progress) == 7
+    assert patience.needed_index(159, 10, progress) == 7
+    assert patience.needed_index(160, 10, progress) == 90
+    # Further segments do not wait anew, as long as it does not go on.
+    assert patience.needed_index(161, 20, progress) == 90
+    # It got a snapshot: it counts again.
+    progress["b"] = follower(40)
+    assert patience.needed_index(162, 20, progress) == 40
+
+
+def test_a_slow_follower_has_so_long_for_each_segment() -> None:
+    patience = Patience(60)
+    for turn in range(20):
+        progress = {"b": follower(10 * turn + 1)}
+        assert patience.needed_index(50 * turn, 10 * turn + 10, progress) == 10 * turn + 1
+
+
+def test_a_follower_that_receives_a_snapshot_goes_on() -> None:
+    patience = Patience(60)
+    for turn in range(10):
+        progress = {"b": follower(0, snapshot_bytes=turn)}
+        assert patience.needed_index(50 * turn, 10, progress) == 0
+    assert patience.needed_index(50 * 9 + 60, 10, progress) is None
+
+
+def test_whoever_goes_on_however_slowly_is_waited_for() -> None:
+    """It used to have so long for a segment, and then a snapshot after the other, for ever."""
+    patience = Patience(60)
+    for turn in range(100):
+        progress = {"b": follower(1 + turn)}
+        assert patience.needed_index(50 * turn, 1000, progress) == 1 + turn
+    assert patience.needed_index(50 * 99 + 60, 1000, progress) is None
+    # It had been stopped, and goes on: with a snapshot, which nothing must overtake.
+    progress = {"b": follower(100, snapshot_index=5000, snapshot_bytes=1)}
+    assert patience.needed_index(6000, 1000, progress) == 100
+
+
+def test_a_newer_snapshot_counts_from_its_own_beginning() -> None:
+    patience = Patience(60)
+    for turn in range(20):
+        progress = {"b": follower(0, snapshot_index=10, snapshot_bytes=1000 * turn)}
+        assert patience.needed_index(50 * turn, 10, progress) == 0
+    for turn in range(20, 40):  # smaller than the older one had got
+        progress = {"b": follower(0, snapshot_index=20, snapshot_bytes=turn)}
+        assert patience.needed_index(50 * turn, 10, progress) == 0
+
+
+def test_pieces_of_the_same_snapshot_that_come_again_and_again_are_no_progress() -> None:
+    patience = Patience(60)
+    for turn in range(10):  # a full disk there
+        progress = {"b": follower(0, snapshot_index=10, snapshot_bytes=turn % 2)}
+        patience.needed_index(10 * turn, 10, progress)
+    assert patience.needed_index(10 + 60, 10, progress) is None
+
+
+def test_a_short_break_of_the_connection_does_not_cost_the_snapshot() -> None:
+    patience = Patience(60)
+    progress = {"b": follower(3, connected=0)}
+    assert patience.needed_index(0, 10, progress) is None, "it was away before"
+    progress = {"b": follower(3, snapshot_index=20, snapshot_bytes=7)}
+    assert patience.needed_index(1, 10, progress) == 3
+    progress = {"b": follower(3, connected=0)}
+    assert patience.needed_index(60, 10, progress) == 3
+    assert patience.needed_index(61, 10, progress) is None
+
+
+def test_a_disk_that_is_short_of_space_waits_only_so_long_for_a_segment() -> None:
+    patience = Patience(60)
+    for turn in range(10):
+        progress = {"b": follower(1, snapshot_index=20, snapshot_bytes=turn)}
+        assert patience.needed_index(10 * turn, 10, progress) == 1
+    assert patience.needed_index(91, 10, progress, is_short=True) is None
+    assert patience.needed_index(92, 10, progress) == 1, "there is space again"
+
+
+class Leader:
+    """A replica that leads and has a log of small segments; its proposals are only noted."""
+
+    def __init__(self, directory: Path) -> None:
+        self.log = CommitLog.open(
+            Path("/log"),
+            StoreConfig(segment_bytes=64 * 1024, disk_free_bytes_min=0),
+            SimulatedFileSystem(),
+            sync_worker=InlineSyncWorker(),
+        )
+        self.store = StateStore.open(directory, map_bytes=1 << 20, boot_id=lambda: "b")
+        self.clock = ManualClock()
+        self.group_clock = GroupClock(self.store, self.clock)
+        self.submitted: list[Any] = []
+        self.told: list[int] = []  # what the other replicas' clocks say
+        self.is_serving = True
+        self.full_replicas: list[str] = []
+        self.term = 1
+        config = config_for(directory, "a", [{"id": "a", "address": "x:1", "raft_address": "x:2"}])
+        context: Any = SimpleNamespace(
+            config=config,
+            clock=self.clock,
+            group_clock=self.group_clock,
+            raft=self,
+            store=self.store,
+            log=self.log,
+            clients=SimpleNamespace(has_left=lambda _group, _topic: False),
+            counters=Counters(),
+        )
+        stores = Stores(self.log, self.store, Snapshots(directory / "snapshots"))
+        maintenance = InlineMaintenance()
+        self.retention = Retention(
+            context,
+            stores,
+            Snapshotter(stores, maintenance),
+            maintenance,
+            SimulatedFileSystem(),
+            self.wall_clocks,
+        )
+
+    async def wall_clocks(self, _peers: object) -> list[int]:
+        return self.told
+
+    def peer_progress(self) -> dict[str, dict[str, int]]:
+        return {"b": follower(self.log.last_index)}
+
+    async def submit(self, command: Any) -> None:
+        if command[0] == CommandType.TIME_SEEN:
+            with self.store.write() as batch:
+                apply_time(batch.rows, decode_entry(command))
+        else:
+            self.submitted.append(command)
+
+    def raise_level(self) -> None:
+        """From now on the group has a clock."""
+        with self.store.write() as batch:
+            batch.raise_level(NEWEST)
+
+    def append(self, body: bytes) -> None:
+        """In a record of 20 KB: two fill a segment."""
+        self.log.append(self.log.last_index + 1, self.term, body + bytes(20_000))
+        self.log.sync()
+        with self.store.write() as batch:
+            batch.set_applied(self.log.last_index, self.term)
+
+    def look(self) -> bool:
+        """Returns whether something was dropped."""
+        self.submitted.clear()
+        asyncio.run(self.retention.look())
+        return bool(self.submitted)
+
+
+def messages(stored_ms: int) -> bytes:
+    return bytes([CommandType.MESSAGES]).ljust(16, b"\0") + stored_ms.to_bytes(8, "big")
+
+
+@pytest.fixture
+def leader(tmp_path: Path) -> Iterator[Leader]:
+    made = Leader(tmp_path)
+    yield made
+    made.log.close()
+    made.store.close()
+
+
+def test_messages_from_timers_are_as_old_as_their_delivery(leader: Leader) -> None:
+    now = leader.clock.wall_ms()
+    leader.append(messages(now - 80 * HOUR))
+    leader.append(deliver_prefix([bytes(16)]) + messages(now - HOUR))
+    leader.append(b"\x01")
+    assert leader.log.segments()
+    assert not leader.look()
+    leader.clock.advance(72 * HOUR / 1000)
+    assert leader.look()
+
+
+def test_one_clock_that_is_wrong_makes_nothing_old(leader: Leader) -> None:
+    now = leader.clock.wall_ms()
+    for _ in range(3):
+        leader.append(messages(now - 80 * HOUR))
+    leader.told = [now - 79 * HOUR, now - 1000]
+    assert not leader.look()
+    leader.told = [now - 1000]
+    assert leader.look()
+
+
+def test_what_another_leader_put_in_the_place_of_old_messages_is_not_old(leader: Leader) -> None:
+    now = leader.clock.wall_ms()
+    for _ in range(3):
+        leader.append(messages(now - 70 * HOUR))
+    assert not leader.look()
+    leader.log.truncate_from(2)
+    leader.term = 3
+    for _ in range(2):
+        leader.append(messages(now))
+    leader.clock.advance(3 * HOUR / 1000)
+    assert [facts.last_index for facts in leader.log.segments()] == [2]
+    assert not leader.look()
+
+
+def test_messages_get_old_by_what_the_group_has_seen_of_time(leader: Leader) -> None:
+    """Whatever wall clocks say: those that stamped them, and that of now."""
+    leader.raise_level()
+    leader.clock._wall_ms -= 80 * HOUR  # a boot before the clock is set
+    for _ in range(3):
+        leader.append(messages(leader.clock.wall_ms()))
+    assert not leader.look()
+    for jump_hours in (80, 1000, -2000):
+        leader.clock._wall_ms += jump_hours * HOUR
+        assert not leader.look()
+    for _ in range(71):
+        leader.clock.advance(HOUR / 1000)
+        assert not leader.look()
+    leader.clock.advance(1.1 * HOUR / 1000)
+    assert leader.look()
+
+
+def test_what_is_stored_later_gets_old_later(leader: Leader) -> None:
+    leader.raise_level()
+    for _ in range(3):
+        leader.append(messages(0))
+    assert not leader.look()
+    leader.clock.advance(71 * HOUR / 1000)
+    for _ in range(4):
+        leader.append(messages(0))
+    assert not leader.look()
+    leader.clock.advance(2 * HOUR / 1000)
+    assert leader.look()
+    assert leader.submitted == [encode_trim_log(leader.log.segments()[0].end)]
+
+
+def test_a_log_from_before_the_group_had_a_clock_is_as_old_as_its_stamps_differ(
+    leader: Leader,
+) -> None:
+    now = leader.clock.wall_ms()
+    for age_hours in (60, 60, 30, 30, 0, 0, 0):
+        leader.append(messages(now - age_hours * HOUR))
+    leader.raise_level()
+    leader.clock._wall_ms += 500 * HOUR
+    assert not leader.look()
+    ends = [facts.end for facts in leader.log.segments()]
+    for _ in range(13):
+        leader.clock.advance(HOUR / 1000)
+        gone = leader.look()
+    assert gone
+    assert leader.submitted == [encode_trim_log(ends[0])]
+    leader.clock.advance(30 * HOUR / 1000)
+    assert leader.look()
+    assert leader.submitted == [encode_trim_log(ends[1])]
+
+
+def test_a_stamp_of_a_clock_that_was_behind_does_not_make_old() -> None:
+    found = before_marks(segments(None, 70, 150, 10), 5000 * HOUR)
+    assert [each.newest_ms for each in found] == [
+        None,
+        4940 * HOUR,
+        4940 * HOUR,
+        5000 * HOUR,
+    ]
+
+
+def test_full_disks_of_followers_make_room_by_the_oldest(leader: Leader) -> None:
+    for _ in range(3):
+        leader.append(messages(leader.clock.wall_ms()))
+    assert not leader.look()
+    leader.full_replicas = ["b", "c"]
+    assert leader.look()
+
+
+def test_the_first_snapshot_is_there_when_the_first_file_of_the_log_could_go(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A disk that fills up within the first minutes has no room for it later."""
+
+    async def run() -> None:
+        snapshotter = leader.retention._snapshotter
+        snapshots = snapshotter._stores.snapshots
+        taking = asyncio.create_task(snapshotter.run(3600))
+        leader.append(messages(0))
+        await asyncio.sleep(0.05)
+        assert snapshots.newest is None
+        for _ in range(2):
+            leader.append(messages(0))
+        newest = await until(lambda: snapshots.newest)
+        assert newest.applied_index == 3
+        taking.cancel()
+
+    monkeypatch.setattr(snapshot_scheduler, "LOOK_S", 0.001)
+    asyncio.run(run())
+
+
+def test_without_room_for_a_snapshot_the_present_one_makes_some(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> NoReturn:
+        raise DiskFullError("no space (test)")
+
+    for _ in range(3):
+        leader.append(messages(0))
+    asyncio.run(leader.retention._snapshotter.take())
+    for _ in range(4):
+        leader.append(messages(0))
+    with leader.store.write() as batch:
+        batch.set_retained(leader.log.offset_end)
+    monkeypatch.setattr(Snapshots, "prepare", refuse)
+    asyncio.run(leader.retention.look())
+    assert leader.log.first_index == 3  # the snapshot covers the entries up to 3
+    monkeypatch.undo()
+    asyncio.run(leader.retention.look())
+    assert leader.log.first_index == 7

@@ -1,0 +1,110 @@
+"""Warnings of what is wrong around a replica, with what helps."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from broker.cluster import environment_checks
+from broker.cluster.environment_checks import ClockWatch, warn_hidden
+from broker.config import BrokerConfig, ReplicaConfig
+from dledger.clock import ManualClock
+from dledger.tls.acceptor import Entrance
+from tests.support.certificates import Certificates
+from tests.support.waiting import until
+
+
+def config(listen_host: str, host: str, count: int = 1, **changes: Any) -> BrokerConfig:
+    replicas = [
+        ReplicaConfig(id=f"r{n}", address=f"{host}:{100 + n}", raft_address=f"{host}:{200 + n}")
+        for n in range(count)
+    ]
+    return BrokerConfig(
+        replica_id="r0",
+        replicas=replicas,
+        data_directory=Path(),
+        listen_host=listen_host,
+        **changes,
+    )
+
+
+def test_an_address_on_which_nobody_listens(caplog: pytest.LogCaptureFixture) -> None:
+    warn_hidden(config("127.0.0.1", "192.0.2.1", count=3))
+    clients, replicas = caplog.messages
+    assert "clients are told the address 192.0.2.1" in clients
+    assert "the other replicas connect to 192.0.2.1" in replicas
+    assert all('listen_host = "192.0.2.1"' in line for line in caplog.messages)
+
+
+@pytest.mark.parametrize(
+    ("listen_host", "host", "changes"),
+    [
+        ("127.0.0.1", "127.0.0.1", {}),
+        ("0.0.0.0", "192.0.2.1", {}),
+        ("192.0.2.1", "192.0.2.1", {}),
+        ("127.0.0.1", "192.0.2.1", {"advertised_host": "127.0.0.1"}),
+    ],
+)
+def test_nothing_is_said_of_what_is_right(
+    caplog: pytest.LogCaptureFixture, listen_host: str, host: str, changes: dict[str, str]
+) -> None:
+    warn_hidden(config(listen_host, host, **changes))
+    assert caplog.messages == []
+
+
+def test_a_certificate_of_the_raft_port_alone_ends_soon(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(environment_checks, "FIRST_LOOK_S", 0.0)
+    certificates = Certificates(tmp_path)
+    soon = certificates.file("soon", days=13)
+    tls = certificates.section(soon, mode="disabled", raft="enforcing")
+    raft: Any = SimpleNamespace(is_serving=False)
+
+    async def warned() -> None:
+        own = config("127.0.0.1", "127.0.0.1", tls=tls)
+        watching = asyncio.ensure_future(
+            environment_checks.watch_surroundings(own, raft, expiry=Entrance(tls).expiry)
+        )
+        await until(lambda: "soon.pem ends in 13 days" in caplog.text)
+        watching.cancel()
+        await asyncio.wait([watching])
+
+    asyncio.run(warned())
+
+
+class Clocks:
+    """What peers say when they are asked for the time."""
+
+    def __init__(self) -> None:
+        self.ahead_ms: dict[str, float | None] = {}
+
+    async def clock_ahead(self, replica_id: str, _clock: object) -> tuple[float, float] | None:
+        ahead_ms = self.ahead_ms[replica_id]
+        return None if ahead_ms is None else (ahead_ms, 10.0)
+
+
+def test_clocks_that_differ_are_told_of_once(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.WARNING)
+    clocks = Clocks()
+    watch = ClockWatch(clocks, ManualClock())
+
+    def look(**ahead_ms: float | None) -> list[str]:
+        caplog.clear()
+        clocks.ahead_ms = dict(ahead_ms)
+        asyncio.run(watch.look(sorted(ahead_ms)))
+        return caplog.messages
+
+    assert look(a=400.0, b=-505.0, c=None) == []
+    [line] = look(a=2000.0, b=0.0, c=None)
+    assert "the clock of replica a is 2.0 s ahead of this one" in line
+    assert "chrony" in line
+    [line] = look(a=2000.0, b=-3000.0, c=None)
+    assert "replica b is 3.0 s behind this one" in line
+    assert look(a=0.0, b=-3000.0, c=None) == []
+    assert len(look(a=2000.0, b=-3000.0, c=None)) == 1

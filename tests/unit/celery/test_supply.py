@@ -1,0 +1,201 @@
+"""What a Celery worker gets and when, how much is read ahead of it, and what goes back."""
+
+import asyncio
+
+from dledger.celery.inbox import Arrivals
+from dledger.celery.prefetch import (
+    AHEAD_MAX,
+    GATHER_S,
+    PATIENCE_S,
+    RETURNS_MAX,
+    Arrived,
+    Pace,
+    Supply,
+)
+from dledger.client.consumer.lease_renewal import Ending
+from dledger.message import ReceivedMessage
+from tests.support.virtual_loop import run_virtual
+
+
+class Link:
+    """Calls on the loop; counts how often it is woken."""
+
+    def __init__(self):
+        self.woken = 0
+
+    def call_soon(self, callback, *args):
+        self.woken += 1
+        asyncio.get_running_loop().call_soon(callback, *args)
+
+
+class Receiver:
+    """What gave the messages: notes what became of each."""
+
+    group = "g"
+
+    def __init__(self):
+        self.done, self.returned = [], []
+
+    async def ack_all(self, messages, *, patience_s):
+        self.done += [message.queue_offset for message in messages]
+        return [None] * len(messages)
+
+    async def change_invisible_duration(self, message, seconds):
+        if not seconds:
+            self.returned.append(message.queue_offset)
+
+
+class Worker:
+    """Has room for some messages, and is handed them."""
+
+    def __init__(self, prefetch):
+        self.prefetch = prefetch
+        self.has = []
+        self.link = Link()
+        self.receiver = Receiver()
+        self.arrivals = Arrivals()
+        self.supply = Supply(
+            self.link,
+            self.arrivals,
+            lease_s=15.0,
+            allowed=lambda: self.prefetch - len(self.has),
+            failed=lambda error: None,
+            now=asyncio.get_running_loop().time,
+        )
+
+    def arrive(self, numbers, times=0):
+        found = [
+            ReceivedMessage(
+                topic="t", body=b"", queue_offset=n, physical_offset=n, reconsume_times=times
+            )
+            for n in numbers
+        ]
+        holds = [self.supply.holds.add(self.receiver, message) for message in found]
+        self.supply.put([Arrived(self, {}, held) for held in holds])
+        self.arrivals.make_calls()
+
+    def hand_over(self, payload, held):
+        self.has.append(held)
+
+    def end(self, count):
+        for _ in range(count):
+            held = self.has.pop(0)
+            self.supply.end(held, Ending.DONE)
+        self.arrivals.make_calls()
+
+    def numbers(self):
+        return [held.message.queue_offset for held in self.has]
+
+
+def test_a_worker_never_has_more_than_it_may():
+    async def main():
+        worker = Worker(prefetch=4)
+        worker.arrive(range(10))
+        assert worker.numbers() == [0, 1, 2, 3]
+        worker.end(2)
+        assert worker.numbers() == [2, 3, 4, 5]
+        assert worker.supply.left() <= 0
+        await worker.supply.close(1)
+        assert worker.receiver.done == [0, 1]
+        assert sorted(worker.receiver.returned) == list(range(2, 10))
+
+    run_virtual(main())
+
+
+def test_a_worker_that_runs_its_tasks_itself_can_do_something_else_between():
+    async def main():
+        worker = Worker(prefetch=4)
+        ran = []
+
+        def run(payload, held):
+            ran.append(held)
+            worker.supply.end(held, Ending.DONE)
+            if len(ran) < 100:
+                worker.supply.put([Arrived(worker, {}, held)])
+
+        worker.hand_over = run
+        worker.arrive(range(3))
+        assert len(ran) == 3
+        assert worker.arrivals.make_calls()
+        assert len(ran) == 6
+        await worker.supply.close(1)
+
+    run_virtual(main())
+
+
+def test_what_ends_together_is_told_together():
+    async def main():
+        worker = Worker(prefetch=50)
+        worker.arrive(range(50))
+        worker.end(1)
+        await asyncio.sleep(0.001)
+        assert worker.receiver.done == [0]  # who has done one task does not wait
+        woken = worker.link.woken
+        worker.end(40)
+        assert worker.link.woken <= woken + 2
+        await asyncio.sleep(GATHER_S / 2)
+        assert worker.receiver.done == [0]
+        await asyncio.sleep(GATHER_S)
+        assert worker.receiver.done == list(range(41))
+        await worker.supply.close(1)
+
+    run_virtual(main())
+
+
+def test_what_is_read_ahead_goes_back_once_a_task_takes_long():
+    async def main():
+        worker = Worker(prefetch=2)
+        worker.arrive(range(6))
+        worker.arrive([6], times=RETURNS_MAX)
+        await asyncio.sleep(PATIENCE_S * 1.5)
+        assert worker.receiver.returned == [2, 3, 4, 5]  # in their order
+        worker.end(1)
+        assert worker.numbers() == [1, 6]  # each return counts as a delivery: this one waits
+        await worker.supply.close(1)
+
+    run_virtual(main())
+
+
+def test_what_a_busy_worker_may_have_does_not_go_back():
+    async def main():
+        worker = Worker(prefetch=4)
+        holds = [
+            worker.supply.holds.add(
+                worker.receiver, ReceivedMessage(topic="t", body=b"", physical_offset=n)
+            )
+            for n in range(4)
+        ]
+        worker.supply.put([Arrived(worker, {}, held) for held in holds])
+        await asyncio.sleep(PATIENCE_S * 3)  # kombu's thread runs a task itself
+        assert worker.receiver.returned == []
+        await worker.supply.close(1)
+
+    run_virtual(main())
+
+
+def test_only_for_quick_tasks_is_read_ahead():
+    pace = Pace()
+    assert pace.look(10.0, 0) == 0
+    assert pace.look(10.1, 50) == 0  # an idle pool fills at once, whatever its tasks take
+    assert pace.look(20.0, 52) == 1
+    assert pace.look(30.0, 62) == 0
+    assert pace.look(30.5, 112) == 25
+    assert pace.look(31.0, 10_000) == AHEAD_MAX
+    pace.restart(31.1, 10_000)
+    assert pace.look(31.2, 10_000) == 0
+
+
+def test_nothing_is_read_ahead_where_that_may_cost_a_delivery_too_many():
+    async def main():
+        worker = Worker(prefetch=4)
+        worker.supply.left()
+        worker.arrive(range(100))
+        for _ in range(25):
+            worker.end(4)
+            await asyncio.sleep(0.02)
+        assert worker.supply.left() > 4
+        worker.supply.reads_ahead = False
+        assert worker.supply.left() == 4
+        await worker.supply.close(1)
+
+    run_virtual(main())

@@ -1,0 +1,151 @@
+"""Which replica `dledger backup` reads."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from broker.backup import create, disaster_recovery, manifest
+from cli.commands import backup
+from cli.errors import CommandError
+from dledger.client.sync import admin
+
+
+def settings(name):
+    return SimpleNamespace(
+        replica_id=name,
+        broker_name="g",
+        nameservers=[],
+        replica=SimpleNamespace(address=name),
+        replicas=[SimpleNamespace(id=n, address=n) for n in "abc"],
+    )
+
+
+@pytest.fixture
+def running(monkeypatch):
+    """Whom one can ask: `a` leads."""
+    found = {
+        name: {
+            "raftServing": str(name == "a").lower(),
+            "replicaId": name,
+            "commitIndex": "7",
+            "durableIndex": "7",
+            "raftTerm": "1",
+            "raftVoters": "a;b;c",
+        }
+        for name in "abc"
+    }
+    monkeypatch.setattr(backup.probe, "broker_runtime", found.get)
+    return found
+
+
+def source(earlier):
+    chosen, commit_index = backup._source("g", [settings(name) for name in "abc"], earlier)
+    assert commit_index == 7
+    return chosen.replica_id
+
+
+def test_an_earlier_backup_is_continued_from_the_same_replica(running):
+    assert source("") == "a"
+    assert source("b") == "b"
+    del running["b"]
+    assert source("b") == "a"  # and the backup says that it cannot be continued
+
+
+def test_without_a_leader_nobody_knows_what_was_acknowledged(running):
+    del running["a"]
+    with pytest.raises(CommandError, match="no leader"):
+        source("b")
+
+
+def test_a_leader_that_has_just_lost_the_others_is_waited_for(running, monkeypatch, tmp_path):
+    """And one that stays needs no rescue."""
+    now = [0.0]
+
+    def sleep(seconds):
+        now[0] += seconds
+        if now[0] >= steps_down_s:
+            running["a"]["raftServing"] = "false"
+
+    monkeypatch.setattr(backup, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
+    monkeypatch.setattr(disaster_recovery, "back_up_survivor", lambda *_, **__: 1 / 0)
+    found = settings("a")
+    steps_down_s = 2.0
+    with pytest.raises(ZeroDivisionError):
+        backup._back_up_survivor("a", tmp_path, [found])
+    assert now[0] == steps_down_s
+    running["a"]["raftServing"] = "true"
+    steps_down_s = float("inf")
+    with pytest.raises(CommandError, match="has a leader, a"):
+        backup._back_up_survivor("a", tmp_path, [found])
+
+
+@pytest.mark.parametrize("others", ["unreachable", "in a later term"])
+def test_a_leader_that_no_majority_confirms_is_refused(running, others):
+    for name in "bc":
+        if others == "unreachable":
+            del running[name]
+        else:
+            running[name]["raftTerm"] = "2"
+    with pytest.raises(CommandError, match="only 1 of 3 voters"):
+        source("")
+
+
+def test_a_leader_that_was_added_later_is_found(running):
+    running["d"] = {**running["a"], "replicaId": "d", "raftVoters": "b;c;d"}
+    del running["a"]
+    running["b"]["raftMembers"] = "b=b;c=c;d=d"
+    assert source("") == "b"
+
+
+@pytest.fixture
+def back_up(monkeypatch, tmp_path):
+    """Runs `dledger backup` on the machine of `b`; returns the arguments of the copy."""
+
+    def run():
+        taken = {}
+
+        def take_backup(*_, **options):
+            taken.update(options)
+            return SimpleNamespace(replica_id="b", last_index=7)
+
+        client = SimpleNamespace(replicas=lambda _: None)
+        monkeypatch.setattr(admin, "Admin", lambda **_: nullcontext(client))
+        monkeypatch.setattr(create, "take_backup", take_backup)
+        monkeypatch.setattr(backup, "_configs", lambda *_: [settings("b")])
+        backup.backup(tmp_path)
+        return taken
+
+    return run
+
+
+def test_the_reported_time_precedes_the_commit_index(running, back_up, monkeypatch):
+    now = [1000.0]
+
+    def runtime(address):
+        now[0] += 1
+        return running[address]
+
+    monkeypatch.setattr(backup.probe, "broker_runtime", runtime)
+    monkeypatch.setattr(backup, "time", SimpleNamespace(time=lambda: now[0], monotonic=lambda: 0))
+    taken = back_up()
+    assert taken["taken_ms"] == 1_000_000
+    assert taken["commit_index"] == 7
+
+
+def test_a_follower_with_a_long_but_divergent_log_is_refused(running, back_up, monkeypatch):
+    running["b"].update(durableIndex="9", commitIndex="5")
+    monkeypatch.setattr(backup, "SETTLE_S", -1.0)
+    with pytest.raises(CommandError, match="too far behind"):
+        back_up()
+
+
+def test_restore_does_not_omit_a_group_whose_backup_is_unfinished(monkeypatch, tmp_path):
+    for name in ("broker-a", "broker-b"):
+        (tmp_path / "backup" / name / "log").mkdir(parents=True)
+    monkeypatch.setattr(
+        manifest, "read_manifest", lambda path: object() if path.name == "broker-a" else None
+    )
+    monkeypatch.setattr(backup, "_configs", lambda *_: [])
+    with pytest.raises(CommandError, match="broker-b is an unfinished backup"):
+        backup.restore(tmp_path / "backup", data=tmp_path / "new")

@@ -1,0 +1,229 @@
+"""What the doctor finds wrong, from made-up answers."""
+
+from dataclasses import replace
+
+from cli.commands import doctor
+from cli.diagnosis.checks import Level, Observation, diagnose, worst
+from cli.diagnosis.collection import Examination
+
+NS = "ns:1"
+
+
+def replica(number, *, silent=False, leader=False, group="broker-a", **table):
+    values = {
+        "replicaId": f"{group}-{number}",
+        "raftServing": str(leader).lower(),
+        "raftTerm": "3",
+        "commitIndex": "1000",
+        "appliedIndex": "1000",
+        "wallClockMs": "1700000000000",
+        "programVersion": "0.1.0",
+        "commitLogDiskRatio": "0.01",
+        "diskFull": "false",
+        **{name: str(value) for name, value in table.items()},
+    }
+    return Observation(
+        group=group,
+        address=f"h:{number}",
+        table=None if silent else values,
+        asked_ms=1_700_000_000_000,
+        round_trip_ms=2,
+    )
+
+
+def healthy():
+    return [replica(0, leader=True), replica(1), replica(2)]
+
+
+def routes(leader=0, numbers=(0, 1, 2)):
+    others = [f"h:{n}" for n in numbers if n != leader]
+    return {NS: {"broker-a": {0: f"h:{leader}", **dict(enumerate(others, 1))}}}
+
+
+def bad(replicas, known=None, differences=None):
+    findings = diagnose(known or routes(), replicas, differences or {})
+    return {(f.check, f.level): f.text for f in findings if f.level > Level.GOOD}
+
+
+def test_a_healthy_cluster():
+    findings = diagnose(routes(), healthy(), {})
+    assert worst(findings) is Level.GOOD
+    wanted = {
+        "nameserver",
+        "quorum",
+        "leader",
+        "lag",
+        "disk",
+        "route",
+        "clocks",
+        "versions",
+        "level",
+    }
+    assert {f.check for f in findings} == wanted | {"subscriptions"}
+
+
+def test_one_silent_replica_of_three_is_a_problem_of_five_a_warning():
+    found = bad([replica(0, leader=True), replica(1), replica(2, silent=True)])
+    assert "2 of 3 replicas answer, silent: h:2" in found["quorum", Level.PROBLEM]
+    five = [replica(0, leader=True), *(replica(n) for n in (1, 2, 3)), replica(4, silent=True)]
+    assert ("quorum", Level.WARNING) in bad(five, routes(numbers=range(4)))
+
+
+def test_who_catches_up_does_not_count():
+    members = "broker-a-0=h:0;broker-a-1=h:1;broker-a-2=h:2;broker-a-3=h:3"
+    leader = replica(0, leader=True, raftMembers=members, raftLearners="broker-a-3")
+    all_voters = [leader, replica(1), replica(2)]
+    known = routes(numbers=range(4))
+    assert ("quorum", Level.PROBLEM) not in bad([*all_voters, replica(3)], known)
+    text = bad([*all_voters, replica(3, silent=True)], known)["quorum", Level.WARNING]
+    assert "3 of 3 replicas answer, 1 more are catching up" in text
+    assert "silent: h:3" in text
+    # Three of four would be a majority; but it is two of three.
+    found = bad([leader, replica(1), replica(2, silent=True), replica(3)], known)
+    assert "2 of 3 replicas answer" in found["quorum", Level.PROBLEM]
+
+
+def test_no_leader():
+    found = bad([replica(n) for n in range(3)])
+    assert "nobody serves" in found["leader", Level.PROBLEM]
+
+
+def test_of_two_that_believe_to_lead_the_newer_one_counts():
+    both = [replica(0, leader=True, raftTerm=2), replica(1, leader=True), replica(2)]
+    assert "names h:0 as the leader, it is h:1" in bad(both)["route", Level.PROBLEM]
+    assert ("route", Level.PROBLEM) not in bad(both, routes(leader=1))
+
+
+def test_a_follower_that_no_nameserver_knows():
+    found = bad(healthy(), routes(numbers=(0, 1)))
+    assert "does not know broker-a-2" in found["route", Level.WARNING]
+
+
+def test_a_nameserver_that_is_down():
+    found = bad(healthy(), {**routes(), "ns:2": None})
+    assert found == {("nameserver", Level.PROBLEM): "ns:2 does not answer"}
+
+
+def test_a_replica_that_is_behind():
+    late = [replica(0, leader=True, commitIndex=50_000), replica(1, appliedIndex=49_999)]
+    found = bad([*late, replica(2, appliedIndex=7)])
+    assert "broker-a-2 is 49993 entries behind" in found["lag", Level.WARNING]
+
+
+def test_disks():
+    found = bad([replica(0, leader=True), replica(1, diskFull="true"), replica(2)])
+    assert "the disk of broker-a-1 is full" in found["disk", Level.PROBLEM]
+    found = bad([replica(0, leader=True, commitLogDiskRatio=0.9), replica(1), replica(2)])
+    assert "the disk of broker-a-0 is 90% full" in found["disk", Level.WARNING]
+
+
+def test_clocks_that_are_apart():
+    found = bad([replica(0, leader=True), replica(1, wallClockMs=1_700_000_002_000), replica(2)])
+    assert "clocks are 2000 ms apart" in found["clocks", Level.WARNING]
+    assert "broker-a-1" in found["clocks", Level.WARNING]
+
+
+def test_versions_that_differ():
+    found = bad([replica(0, leader=True), replica(1, programVersion="0.2.0"), replica(2)])
+    assert "0.1.0: broker-a-0, broker-a-2; 0.2.0: broker-a-1" in found["versions", Level.WARNING]
+
+
+def test_certificates_that_end_soon():
+    good = [replica(0, leader=True, certificateDaysLeft=90), replica(1, certificateDaysLeft="")]
+    assert bad([*good, replica(2)]) == {}
+    found = bad([*good, replica(2, certificateDaysLeft=20)])
+    assert "broker-a-2: 20 days" in found["certificates", Level.WARNING]
+
+
+def test_a_group_that_is_upgraded_may_go_back_until_all_are():
+    def level(replicas):
+        [text] = [f.text for f in diagnose(routes(), replicas, {}) if f.check == "level"]
+        return text
+
+    new = {"programLevel": 1, "groupLevel": 0}
+    mixed = [replica(0, leader=True), replica(1, **new), replica(2, **new)]
+    assert "at level 0 of 1 until all its replicas run the new version" in level(mixed)
+    done = [replica(n, leader=not n, programLevel=1, groupLevel=1) for n in range(3)]
+    assert level(done) == "broker-a: at level 1"
+
+
+def test_subscriptions_that_differ_show_one_member_of_each_kind():
+    members = {"c1": {"t": "a"}, "c2": {"t": "b"}, "c3": {"t": "a"}}
+    found = bad(healthy(), differences={"g": members})
+    assert found["subscriptions", Level.PROBLEM].endswith("different things: c1: t a; c2: t b")
+
+
+def test_nobody_at_all():
+    assert ("brokers", Level.PROBLEM) in bad([], {NS: {}})
+
+
+def test_a_replica_that_lets_nobody_look_is_not_called_silent():
+    why = "user mon needs Get on Cluster:*"
+    hidden = replace(replica(2, silent=True), refusal=why)
+    found = bad([replica(0, leader=True), replica(1), hidden])
+    assert found[("rights", Level.WARNING)] == f"broker-a: h:2 was not checked: {why}"
+    assert Level.PROBLEM not in {level for _, level in found}
+
+
+def test_a_nameserver_that_lets_nobody_look_is_not_called_silent():
+    known = {**routes(), "ns:2": None}
+    findings = diagnose(known, healthy(), {}, unwelcome={"ns:2": "no user is named"})
+    [found] = [finding for finding in findings if finding.level > Level.GOOD]
+    assert (found.check, found.level) == ("rights", Level.WARNING)
+    assert found.text == "ns:2 does not let you look: no user is named"
+
+
+def test_whoever_leads_may_be_one_that_lets_nobody_look():
+    hidden = replace(replica(0, silent=True), refusal="no")
+    found = bad([hidden, replica(1), replica(2)])
+    assert ("leader", Level.WARNING) in found
+
+
+def test_settings_that_whoever_leads_decides():
+    replicas = [
+        replace(each, settings={"store.retention_hours": hours, "digest_entries": "1000"})
+        for each, hours in zip(healthy(), ("72.0", "1.0", "72.0"), strict=True)
+    ]
+    [(key, text)] = bad(replicas).items()
+    assert key == ("settings", Level.PROBLEM)
+    assert "store.retention_hours" in text
+    assert "72.0 on broker-a-0, broker-a-2; 1.0 on broker-a-1" in text
+    assert "digest" not in text
+
+
+def test_a_replica_that_answers_but_does_not_follow_the_leader_does_not_count():
+    following = [replica(n, leader=not n, raftLeader="broker-a-0") for n in range(3)]
+    assert bad(following) == {}
+    found = bad([*following[:2], replica(2, raftLeader="")])
+    assert "not following broker-a-0: broker-a-2" in found["quorum", Level.PROBLEM]
+
+
+def test_a_removed_replica_that_still_runs_is_not_a_voter():
+    leader = replica(0, leader=True, raftVoters="broker-a-0;broker-a-1")
+    assert "2 of 2 replicas" in bad([leader, replica(1), replica(2)])["quorum", Level.WARNING]
+
+
+def test_nothing_is_reported_as_good_about_a_group_that_does_not_answer():
+    findings = diagnose(routes(), [replica(n, silent=True) for n in range(3)], {})
+    assert {f.check for f in findings if f.level is Level.GOOD} == {"nameserver"}
+
+
+def test_the_version_of_a_silent_replica_is_unknown():
+    found = bad([replica(0, leader=True), replica(1), replica(2, silent=True)])
+    assert "unknown: h:2" in found["versions", Level.WARNING]
+
+
+def test_settings_that_could_not_be_read_are_not_reported_as_equal():
+    first, *others = healthy()
+    replicas = [replace(first, settings={"store.retention_hours": "72.0"}), *others]
+    assert "unknown for broker-a-1, broker-a-2" in bad(replicas)["settings", Level.WARNING]
+
+
+def test_the_verdict_is_not_healthy_while_a_replica_could_not_be_checked(monkeypatch, capsys):
+    async def look(*_):
+        hidden = replace(replica(0, silent=True), refusal="no")
+        return Examination(nameservers=routes(), replicas=[hidden, replica(1), replica(2)])
+
+    monkeypatch.setattr(doctor, "_look", look)
+    doctor.doctor(nameserver=NS)
+    assert capsys.readouterr().out.splitlines()[-1].startswith("unknown: ")

@@ -1,0 +1,93 @@
+"""Changing a group from outside: what is reported is what a majority has confirmed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from broker.cluster.raft_setup import describe
+from broker.disk.join_marker import read_joining
+from cli.cluster import membership as module
+from cli.cluster.membership import GroupMembers
+from cli.errors import CommandError, ExitCode
+from dledger.errors import BrokerResponseError
+from dledger.raft.group_configuration import Configuration
+from dledger.remoting.bodies.membership import GroupConfiguration
+from tests.support.one_replica import group_of
+
+THREE = group_of("a", "b", "c")
+
+
+class Group:
+    """A group whose leader answers late: a change is under way for a few questions."""
+
+    def __init__(self, outcome: Callable[[Configuration], Configuration], questions: float) -> None:
+        self.known = THREE
+        self._outcome = outcome  # what the change under way ends as
+        self._questions = questions
+        self._pending: Configuration | None = None
+
+    def replicas(self, _group: str) -> GroupConfiguration:
+        if self._pending is not None:
+            self._questions -= 1
+            if self._questions <= 0:
+                self.known, self._pending = self._outcome(self._pending), None
+        return describe(self.known, is_settled=self._pending is None)
+
+    def remove_replica(self, _group: str, name: str) -> GroupConfiguration:
+        self._pending = self.known.without(name)
+        raise BrokerResponseError(1, "no majority; the outcome is unknown", definite=False)
+
+    def add_replica(self, _group: str, name: str, *addresses: str) -> GroupConfiguration:
+        self._pending = self.known.with_learner(name, *addresses)
+        raise BrokerResponseError(1, "no majority; the outcome is unknown", definite=False)
+
+
+def committed(change: Configuration) -> Configuration:
+    return change.placed(9, 1)
+
+
+def lost(_change: Configuration) -> Configuration:
+    return THREE
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "SETTLE_S", 0.05)
+    monkeypatch.setattr(module, "_POLL_S", 0.001)
+
+
+def members(outcome: Any, questions: float = 3) -> GroupMembers:
+    return GroupMembers(Group(outcome, questions), "g")  # type: ignore[arg-type]
+
+
+def test_a_change_that_was_committed_late_is_done(tmp_path: Path) -> None:
+    assert members(committed).remove("b").member("b") is None
+    joined = members(committed).join("d", "h:1", "h:2", tmp_path)
+    assert joined.incarnation == 1
+    prepared = read_joining(tmp_path)
+    assert prepared is not None
+    assert prepared.configuration.member("d") == joined
+
+
+def test_a_change_that_was_lost_is_not_done(tmp_path: Path) -> None:
+    with pytest.raises(BrokerResponseError):
+        members(lost).remove("b")
+    with pytest.raises(BrokerResponseError):
+        members(lost).join("d", "h:1", "h:2", tmp_path)
+    assert read_joining(tmp_path) is None
+
+
+def test_a_change_that_nobody_can_tell_of_yet_is_neither(tmp_path: Path) -> None:
+    for again in (False, True):
+        group = members(committed, float("inf"))
+        with pytest.raises(CommandError, match="run the command again") as caught:
+            group.remove("b")
+        assert caught.value.exit_code == ExitCode.UNKNOWN
+        if again:
+            with pytest.raises(CommandError):
+                group.join("b", "h:1", "h:2", tmp_path)
+    assert read_joining(tmp_path) is None

@@ -1,0 +1,77 @@
+"""A line of `dledger produce --format json` is a message with all that belongs to it."""
+
+import json
+
+import pytest
+
+from cli.streams.json_output import json_line
+from cli.streams.message_parser import Form
+from dledger.errors import MessageRejectedError
+from dledger.message import ReceivedMessage
+
+JSON = Form(topic="new", is_json=True)
+
+
+def test_what_consume_writes_is_the_message_again():
+    came = ReceivedMessage(
+        topic="old",
+        body="grüße\r\n\x00".encode(),
+        properties={
+            "TAGS": "a",
+            "KEYS": "k1 k2",
+            "UNIQ_KEY": "AB",
+            "TIMER_DELAY_MS": "5",
+            "own": "=",
+        },
+        queue_id=3,
+    )
+    sent = JSON.read(json_line(came)).message
+    assert (sent.topic, sent.body, sent.tags, sent.keys) == ("new", came.body, "a", ["k1", "k2"])
+    assert sent.properties == {"own": "="}
+    came = ReceivedMessage(topic="old", body=b"\xff\x00")
+    assert JSON.read(json_line(came)).message.body == came.body
+
+
+def test_an_object_of_ones_own():
+    line = json.dumps(
+        {"body": "x", "shard_key": "s", "delay": 1.5, "keys": ["a"], "properties": {"p": "1"}}
+    )
+    form = Form(topic="t", is_json=True, tag="T", keys=["b"], properties={"p": "0", "q": "2"})
+    found = form.read(line.encode())
+    assert (found.shard_key, found.delay) == ("s", 1.5)
+    message = found.message
+    assert (message.tags, message.keys, message.properties) == (
+        "T",
+        ["a", "b"],
+        {"p": "1", "q": "2"},
+    )
+
+
+def test_a_line_is_the_body():
+    form = Form(topic="t", tag="T", keys=["k"], properties={"p": "1"}, delay=3)
+    found = form.read(b'{"body": 1}')
+    assert (found.message.body, found.message.keys, found.delay) == (b'{"body": 1}', ["k"], 3)
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        (b"x", "not JSON"),
+        (b"\xff", "not JSON"),
+        (b"[" * 100_000, "not JSON"),
+        (b"5", "not a JSON object"),
+        (b"{}", "body or body_base64"),
+        (b'{"body": "x", "body_base64": "eA=="}', "body or body_base64"),
+        (b'{"body": 5}', "wrong type"),
+        (b'{"body": "x", "tag": "a"}', "unknown fields"),
+        (b'{"body": "x", "keys": "a"}', "wrong type"),
+        (b'{"body": "x", "keys": [1]}', "strings"),
+        (b'{"body": "x", "properties": {"a": 1}}', "strings"),
+        (b'{"body": "x", "delay": true}', "wrong type"),
+        (b'{"body_base64": "?"}', "cannot be read"),
+        (b'{"body": "\\ud800"}', "cannot be read"),
+    ],
+)
+def test_what_is_no_message_is_refused(line, why):
+    with pytest.raises(MessageRejectedError, match=why):
+        JSON.read(line)

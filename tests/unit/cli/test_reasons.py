@@ -1,0 +1,198 @@
+"""Why a message is not consumed: each cause in words."""
+
+import pytest
+
+from cli.diagnosis.reasons import At, Reasons, State
+from dledger.client.admin.backlogs import GroupStanding, Parts
+from dledger.client.admin.inspector import GroupView
+from dledger.message import ReceivedMessage
+from dledger.model import GroupConfig, MessageQueue
+from dledger.remoting.bodies import ConnectionInfo, ConnectionList, SubscriptionData
+from dledger.remoting.bodies.admin import ProcessQueueInfo, RunningInfo
+from dledger.remoting.bodies.backlogs import (
+    Backlog,
+    MemberSeen,
+    QueueBacklog,
+    RunOut,
+    TimerInfo,
+    TimerList,
+)
+
+NOW = 10_000_000
+LONG_AGO = NOW - 600_000
+PLACE = MessageQueue("t", "b", 0)
+WAITS = QueueBacklog(topic="t", queue_id=0, offset_max=10, offset=4, next_ms=LONG_AGO)
+
+
+def standing(queue=WAITS, *, seen_ms=NOW, held=None, config=None, tags="*", topic="t", timers=()):
+    """A group with one queue; `held` by member, None for one that is silent."""
+    held = {} if held is None else held
+    members = [MemberSeen(client_id=name, last_seen_ms=seen_ms) for name in held]
+    wanted = {topic: SubscriptionData(topic=topic, expression=tags)}
+    online = [ConnectionInfo(client_id=name) for name in held]
+    return GroupStanding(
+        name="g",
+        backlogs=Parts({"b": Backlog(now_ms=NOW, members=members, queues=[queue])}),
+        config=config,
+        connections=ConnectionList(connections=online, subscriptions=wanted) if held else None,
+        held=held,
+        retries=Parts({"b": TimerList(timers=list(timers))}),
+    )
+
+
+def holds(count, *, last_ms=0):
+    """What a member says that has the queue."""
+    info = ProcessQueueInfo(cached_count=count, last_consume_ms=last_ms)
+    return RunningInfo(queues={PLACE: info})
+
+
+def popped(**changes):
+    run = RunOut(offset=4, count=2, bits="5", since_ms=LONG_AGO, until_ms=NOW + 5, client_id="c")
+    return QueueBacklog(
+        topic="t",
+        queue_id=0,
+        offset_max=10,
+        offset=4,
+        next_ms=LONG_AGO,
+        given=8,
+        is_popped=True,
+        out=[run],
+        **changes,
+    )
+
+
+FORBIDDEN = GroupConfig(name="g", consume_enable=False)
+CASES = [
+    pytest.param(
+        standing(QueueBacklog(topic="t", queue_id=0, offset_max=4, offset=4)),
+        (State.DONE, "nothing waits"),
+        id="nothing",
+    ),
+    pytest.param(standing(), (State.STUCK, "no member of the group is online"), id="nobody"),
+    pytest.param(
+        standing(held={"c": holds(3, last_ms=NOW - 1000)}),
+        (State.MOVING, "being processed since <9999000> by c"),
+        id="at work",
+    ),
+    pytest.param(
+        standing(held={"c": holds(3)}),
+        (State.STUCK, "being processed since <9400000> by c"),
+        id="at work for long",
+    ),
+    pytest.param(
+        standing(held={"c": holds(0)}),
+        (State.STUCK, "c has this queue but has not fetched the message"),
+        id="not fetched",
+    ),
+    pytest.param(
+        standing(held={"c": RunningInfo()}),
+        (State.STUCK, "no member owns this queue, though one is online"),
+        id="unowned",
+    ),
+    pytest.param(
+        standing(held={"c": None}, seen_ms=NOW - 90_000),
+        (State.STUCK, "no member reads this queue; c is silent since <9910000>"),
+        id="silent",
+    ),
+    pytest.param(
+        standing(held={"c": RunningInfo()}, topic="other"),
+        (State.STUCK, "no member that is online subscribes to this topic"),
+        id="other topic",
+    ),
+    pytest.param(
+        standing(held={"c": holds(1)}, config=FORBIDDEN),
+        (State.STUCK, "this group is not allowed to consume"),
+        id="forbidden",
+    ),
+    pytest.param(
+        standing(popped(), held={"c": None}),
+        (
+            State.STUCK,
+            (
+                "being processed since <9400000> by c; "
+                "given to somebody else at <10000005> unless it is done by then"
+            ),
+        ),
+        id="popped",
+    ),
+]
+
+
+def moment(value):
+    return f"<{int(value)}>"
+
+
+@pytest.mark.parametrize(("group", "expected"), CASES)
+def test_the_cause_of_a_queue(group, expected):
+    reason = Reasons(group).of_queue("b", group.backlogs.found["b"].queues[0])
+    assert (reason.state, reason.say(moment)) == expected
+
+
+def message(offset=4, **properties):
+    return ReceivedMessage(
+        topic="t",
+        body=b"",
+        broker_name="b",
+        queue_id=0,
+        queue_offset=offset,
+        physical_offset=1,
+        properties={"UNIQ_KEY": "A", **properties},
+        store_timestamp_ms=5,
+        reconsume_times=3,
+    )
+
+
+def view(*, passed=False, retries=(), letters=()):
+    return GroupView(
+        group="g",
+        consumer_offset=4,
+        is_passed=passed,
+        retries=list(retries),
+        dead_letters=list(letters),
+    )
+
+
+def test_what_became_of_a_message():
+    timer = TimerInfo(topic="%RETRY%g", deliver_ms=7, unique_key="A", reconsume_times=7)
+
+    def text(group, seen, asked=None):
+        return Reasons(group).of_message(asked or message(), seen).say(moment)
+
+    assert text(standing(held={"c": holds(0)}), view(passed=True)) == "consumed"
+    assert text(standing(), view(passed=True)) == "passed: consumed, or left out by its tag"
+    assert text(standing(timers=[timer]), view(passed=True)) == (
+        "failed 7 times, and comes again at <7>"
+    )
+    assert text(standing(), view(letters=[message()])) == (
+        "among the dead letters since <5>; it failed too often, or was given up"
+    )
+    assert text(standing(held={"c": holds(0)}, tags="a || b"), view(passed=True)) == (
+        "left out: the group wants a || b only, and its tag is none"
+    )
+    assert text(standing(), view(), message(6)) == (
+        "2 messages are before it in its queue, and the first of them: "
+        "no member of the group is online"
+    )
+    assert text(standing(popped()), view(), message(5)) == (
+        "consumed; earlier messages of its queue are not done yet"
+    )
+    assert text(standing(popped()), view(), message(6)).startswith("being processed since")
+
+
+def test_users_text_is_never_taken_for_a_field():
+    hostile = "{since}{0}<b>"
+    reason = Reasons(standing(held={hostile: holds(0)})).of_queue("b", WAITS)
+    assert reason.say(moment).startswith(hostile)
+    assert [value for _, value in reason.pieces() if value is not None] == [hostile]
+
+
+def test_moments_are_marked():
+    reason = Reasons(standing(held={"c": holds(3)})).of_queue("b", WAITS)
+    assert isinstance(reason.fields["since"], At)
+
+
+def test_a_dead_letter_has_its_consumers_words():
+    letter = message(DL_RETRY_REASON="the card has expired")
+    assert Reasons(standing()).of_message(message(), view(letters=[letter])).say(moment) == (
+        "among the dead letters since <5>; its consumer said: the card has expired"
+    )

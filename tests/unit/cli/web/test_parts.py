@@ -1,0 +1,191 @@
+"""The web console's parts that need no cluster: who may ask, what is written, what is judged."""
+
+import asyncio
+import shlex
+import sys
+
+import pytest
+
+from cli.diagnosis.checks import Level, Observation
+from cli.diagnosis.collection import Examination
+from cli.diagnosis.reasons import At, Reason, State
+from cli.errors import ExitCode
+from cli.main import run
+from cli.web import formatting
+from cli.web.actions import SEND
+from cli.web.charts import Sample, charts, round_up
+from cli.web.middleware import Guard
+from cli.web.overview import make_overview
+from cli.web.pages.login import own_path
+from cli.web.sessions import SESSIONS_MAX, Sessions
+from dledger.errors import InvalidParameterError
+from dledger.message import ReceivedMessage
+from dledger.remoting.bodies.backlogs import Backlogs, GroupBacklog
+
+HOSTILE = "<b onload=x>{{7*7}}{since}"
+
+
+def asked(method="GET", scheme="http", **headers):
+    """What a browser is answered: status and headers; the page itself says 200."""
+
+    async def page(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": b""})
+
+    sent = []
+
+    async def send(message):
+        sent.append(message)
+
+    raw = [(name.encode(), value.encode()) for name, value in headers.items()]
+    scope = {"type": "http", "method": method, "headers": raw}
+    asyncio.run(Guard(page, hosts=["localhost", "::1"], scheme=scheme)(scope, None, send))
+    return sent[0]["status"], {name.decode(): text.decode() for name, text in sent[0]["headers"]}
+
+
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [
+        ("localhost:9870", 200),
+        ("LOCALHOST", 200),
+        ("[::1]:9870", 200),
+        ("evil.example:9870", 403),
+        ("localhost.evil.example", 403),
+        ("", 403),
+    ],
+)
+def test_only_known_names_lead_here(host, status):
+    found, headers = asked(host=host)
+    assert found == status
+    assert "default-src 'none'" in headers["content-security-policy"]
+
+
+@pytest.mark.parametrize(
+    ("origin", "status"),
+    [
+        ("http://localhost:9870", 200),
+        ("http://localhost:1234", 403),
+        ("http://evil.example", 403),
+        ("null", 403),
+        (None, 403),
+    ],
+)
+def test_forms_come_from_our_own_pages(origin, status):
+    headers = {"host": "localhost:9870"} | ({} if origin is None else {"origin": origin})
+    assert asked("POST", **headers)[0] == status
+
+
+def test_sessions_end():
+    now = [0.0]
+    sessions = Sessions(lambda: now[0], idle_s=10.0)
+    session = sessions.open(None)
+    now[0] = 9.0
+    assert sessions.find(session.id, is_person=False) is session
+    now[0] = 11.0  # what a page asks by itself has kept nobody logged in
+    assert sessions.find(session.id) is None
+    others = [sessions.open(None) for _ in range(SESSIONS_MAX + 1)]
+    assert len(sessions) == SESSIONS_MAX
+    assert sessions.find(others[0].id) is None
+    assert others[1].is_token(others[1].token)
+    assert not others[1].is_token(others[2].token + "ü")
+
+
+@pytest.mark.parametrize(
+    ("target", "path"),
+    [
+        ("/group?name=a", "/group?name=a"),
+        ("//evil.example", "/"),
+        ("/\\evil.example", "/"),
+        ("https://evil.example", "/"),
+        ("/\n", "/"),
+    ],
+)
+def test_after_logging_in_one_stays_here(target, path):
+    assert own_path(target) == path
+
+
+def test_users_text_stays_text():
+    why = Reason(State.STUCK, "{client} since {at}", {"client": HOSTILE, "at": At(1000)})
+    shown = str(formatting.reason(why))
+    assert "&lt;b onload=x&gt;{{7*7}}{since}" in shown
+    assert 'datetime="1970-01-01T00:00:01.000+00:00"' in shown
+    assert "<b" not in shown
+
+
+def test_bodies_in_every_form():
+    assert list(formatting.body_views(b'{"a": 1}')) == ["JSON", "Text", "Hex"]
+    assert list(formatting.body_views(b"12")) == ["Text", "Hex"]
+    assert list(formatting.body_views(b"\xff\x00")) == ["Hex"]
+    assert formatting.body_views(b"\xffa")["Hex"].endswith("  .a")
+    assert formatting.body_views(b"[" * 100_000).keys() == {"Text", "Hex"}  # too deep for JSON
+
+
+def test_groups_of_several_brokers_are_one_and_the_oldest_comes_first():
+    old = GroupBacklog(group="g", behind=1, oldest_ms=1000, topic="t", members=1, in_hand=1)
+    new = GroupBacklog(group="g", behind=2, oldest_ms=90_000, topic="u", members=2)
+    many = GroupBacklog(group="many", behind=900, oldest_ms=99_000, members=1)
+    alone = GroupBacklog(group="alone", behind=1, oldest_ms=99_999)
+    fine = GroupBacklog(group="fine")
+    parts = {
+        "a": Backlogs(now_ms=100_000, groups=[fine, many, new]),
+        "b": Backlogs(now_ms=100_000, groups=[alone, old]),
+    }
+    seen = [Observation(group="a", address="x:1", table=None)]
+    examination = Examination(nameservers={"n:1": {"a": {0: "x:1"}}}, replicas=seen)
+    overview = make_overview(5, examination, parts, {})
+    rows = overview.groups
+    assert [row.name for row in rows] == ["g", "many", "alone", "fine"]
+    assert (rows[0].behind, rows[0].in_hand, rows[0].members, rows[0].topic) == (3, 1, 2, "t")
+    assert [row.state.value for row in rows] == ["stuck", "moving", "stuck", "done"]
+    assert overview.findings[0].level is Level.PROBLEM
+    assert [row.role for row in overview.brokers["a"]] == ["silent"]
+
+
+def test_strangers_need_a_certificate_and_packages_are_named(monkeypatch, capsys):
+    assert run(["console", "--listen", "0.0.0.0:9870"]) == ExitCode.USAGE
+    assert "give a certificate" in capsys.readouterr().err
+    monkeypatch.setitem(sys.modules, "uvicorn", None)
+    monkeypatch.delitem(sys.modules, "cli.web.server", raising=False)
+    assert run(["console", "--nameserver", "127.0.0.1:1"]) == ExitCode.FAILED
+    assert "pip install" in capsys.readouterr().err
+
+
+def test_a_chart_has_gaps_where_nobody_looked():
+    hour = [Sample(at, 5.0, 1.0, 0.5) for at in (10_000, 20_000, 900_000, 910_000)]
+    [rates, latency] = charts(hour, 910_000)
+    assert (rates.top, latency.top) == (5.0, 1.0)
+    assert [len(line.parts) for line in rates.lines] == [2, 2]
+    assert rates.lines[0].parts[1].endswith("600.0,0.0")
+    assert charts([], 0) == []
+    assert len(charts([Sample(10_000, 0.0, 1.0, 0.0)], 10_000)) == 1  # no send, no time for it
+    assert [round_up(value) for value in (0, 3, 10, 1234)] == [1, 5, 10, 2000]
+
+
+class Shelf:
+    """An admin client that holds one message."""
+
+    def __init__(self, body):
+        properties = {"KEYS": "k", "TAGS": "t", "UNIQ_KEY": "A", "colour": "red & blue"}
+        self._message = ReceivedMessage(topic="t", body=body, properties=properties)
+
+    async def message(self, _message_id):
+        return self._message
+
+    async def topic_consumers(self, _topic):
+        return ["g"]
+
+
+def test_a_message_that_is_sent_again_keeps_what_its_producer_gave_it():
+    async def look():
+        values = {"id": "x", "topic": "t", "body": "a\r\nb", "key": "k", "tag": "t"}
+        return await SEND.preview(Shelf(b"a\nb"), values)
+
+    words = shlex.split(asyncio.run(look()).command)
+    assert words[:3] == ["printf", "%b", "a\\0012b"]
+    assert words[-2:] == ["--property", "colour=red & blue"]
+    assert "UNIQ_KEY" not in str(words)
+
+
+def test_what_a_form_would_damage_is_not_edited():
+    with pytest.raises(InvalidParameterError, match="is no text"):
+        asyncio.run(SEND.defaults(Shelf(b"\xff"), {"id": "x"}))

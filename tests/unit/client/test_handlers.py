@@ -1,0 +1,109 @@
+"""What a consumer is given to be called: whatever would not run is refused, whatever hides it."""
+
+import asyncio
+import functools
+import logging
+
+import pytest
+
+from dledger.client import handler_validation
+from dledger.client.handler_validation import FailureLog, check_handler, check_ran
+from dledger.errors import LocalProtocolError
+from dledger.message import ReceivedMessage
+
+
+async def coroutine(_message):
+    pass
+
+
+def generator(_message):
+    yield
+
+
+async def asynchronous_generator(_message):
+    yield
+
+
+def plain(_message):
+    pass
+
+
+class Waiting:
+    async def __call__(self, message):
+        pass
+
+    async def method(self, message):
+        pass
+
+    def plain(self, message):
+        pass
+
+
+NEVER = [generator, asynchronous_generator, functools.partial(generator), None, 5]
+ASYNC = [coroutine, functools.partial(functools.partial(coroutine)), Waiting(), Waiting().method]
+
+
+@pytest.mark.parametrize("handler", [*NEVER, *ASYNC])
+def test_what_never_runs_is_refused(handler):
+    with pytest.raises(LocalProtocolError, match="the handler"):
+        check_handler(handler, "the handler", awaits=False)
+
+
+@pytest.mark.parametrize("handler", ASYNC)
+def test_who_awaits_takes_coroutines(handler):
+    check_handler(handler, "the handler", awaits=True)
+
+
+@pytest.mark.parametrize("handler", NEVER)
+def test_nobody_takes_generators(handler):
+    with pytest.raises(LocalProtocolError):
+        check_handler(handler, "the handler", awaits=True)
+
+
+@pytest.mark.parametrize(
+    "handler", [plain, print, functools.partial(plain), Waiting().plain, [].append, str]
+)
+@pytest.mark.parametrize("awaits", [False, True])
+def test_what_runs_is_taken(handler, awaits):
+    check_handler(handler, "the handler", awaits=awaits)
+
+
+@pytest.mark.parametrize("made", [coroutine, generator, asynchronous_generator])
+def test_a_result_shows_that_nothing_has_run(made):
+    with pytest.raises(LocalProtocolError, match="did not run"):
+        check_ran(made(None), "the handler")
+
+
+def test_a_result_may_be_anything_else():
+    begun = generator(None)
+    next(begun)
+    loop = asyncio.new_event_loop()
+    for result in (None, 5, "text", [1], begun, iter([1]), loop.create_future()):
+        check_ran(result, "the handler")
+    loop.close()
+
+
+def message(offset):
+    return ReceivedMessage(topic="t", body=b"", queue_offset=offset)
+
+
+def test_many_failures_are_counted_and_a_few_are_shown(caplog, monkeypatch):
+    now = 100.0
+    monkeypatch.setattr(handler_validation.time, "monotonic", lambda: now)
+    log = FailureLog("g")
+    with caplog.at_level(logging.ERROR):
+        for number in range(50):
+            log.note(message(number), ValueError(number))
+        now += 2
+        log.note(message(50), ValueError(50))
+    assert [record.exc_info[1].args for record in caplog.records] == [
+        (n,) for n in (*range(10), 50)
+    ]
+    assert "offset=3" in caplog.messages[3]
+    assert "not_logged_before=40" in caplog.messages[-1]
+
+
+def test_half_a_character_in_an_exception_can_be_written(caplog):
+    FailureLog("g").note(message(0), ValueError("half: \ud83d"))
+    assert "half: \\ud83d" in caplog.text
+    assert caplog.text.encode()

@@ -1,0 +1,85 @@
+"""What threads of a synchronous client wait at: nothing is lost when they are interrupted."""
+
+import threading
+import time
+
+import pytest
+
+from dledger.client.sync.primitives import Busy, Gate, Line, Room
+from dledger.runtime.daemon_thread import DaemonThread
+
+
+def test_room_is_given_to_whoever_waits():
+    room = Room(3)
+    inside = most = 0
+    counting = threading.Lock()
+
+    def work():
+        nonlocal inside, most
+        for _ in range(200):
+            room.take()
+            with counting:
+                inside += 1
+                most = max(most, inside)
+            time.sleep(0)
+            with counting:
+                inside -= 1
+            room.give_back()
+
+    threads = [threading.Thread(target=work) for _ in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    assert not any(thread.is_alive() for thread in threads)
+    assert most <= 3
+    assert [room.take_nowait() for _ in range(4)] == [True, True, True, False]
+
+
+def test_an_interrupted_wait_takes_no_room(monkeypatch):
+    room = Room(1)
+    room.take()
+
+    def interrupted(self, timeout_s=None):
+        room.give_back()  # in the same moment
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Gate, "wait", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        room.take()
+    assert room.take_nowait()
+
+
+def test_idle_is_waited_for():
+    busy = Busy()
+    busy.wait_idle(0)
+    first, second = busy.begin(), busy.begin()
+    busy.wait_idle(0.01)
+    assert len(busy) == 2
+    waiter = threading.Thread(target=busy.wait_idle, args=(60,))
+    waiter.start()
+    busy.end(first)
+    busy.end(second)
+    waiter.join(30)
+    assert not waiter.is_alive()
+
+
+def test_a_thread_knows_itself():
+    seen = []
+    thread = DaemonThread(lambda: seen.append((thread.is_here, thread.is_alive())), "mine")
+    assert not thread.is_alive()
+    thread.start()
+    thread.join()
+    assert (seen, thread.is_here, thread.is_alive()) == ([(True, True)], False, False)
+
+
+def test_a_put_that_a_signal_interrupts_holds_up_nothing_that_its_handler_puts(monkeypatch):
+    line, taken = Line(), []
+    taker = threading.Thread(target=lambda: taken.extend(iter(line.take, None)), daemon=True)
+    taker.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(line, "_wake_one", lambda: None)
+        line.put("interrupted")
+    line.put(None)
+    taker.join(60)
+    assert (taken, taker.is_alive()) == (["interrupted"], False)

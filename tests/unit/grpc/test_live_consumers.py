@@ -1,0 +1,152 @@
+"""Which consumers the leader hears of, and what it is told to keep for them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from broker.grpc.lease_renewal import FORGOTTEN_S, GONE_S, RENEW_S, SETTLED_S, LiveConsumers
+from broker.pop.leases import Gone, Living
+from broker.replicated.pop_leases import HeldRun
+from broker.replicated.pop_table import RunKey
+
+FIRST, SECOND = "connection 1", "connection 2"
+
+
+class Table:
+    """One push consumer `a`, and time that the test moves."""
+
+    def __init__(self) -> None:
+        self.now_s = 100.0
+        self.out = {run(0), run(1)}
+        self.holds = True
+        self.table = LiveConsumers(lambda _client_id: self.holds, lambda each: each in self.out)
+        self.seen()
+
+    def seen(self, connection: str = FIRST, *, is_push: bool = True) -> None:
+        self.table.seen("a", connection, self.now_s, is_push=is_push)
+
+    def give(self, *runs: HeldRun, unwritten_bytes: int = 0) -> Any:
+        answer = SimpleNamespace(unwritten_bytes=unwritten_bytes)
+        self.table.given("a", answer, list(runs), self.now_s)
+        return answer
+
+    def report(self, after_s: float = 0.0) -> Any:
+        self.now_s += after_s
+        report = self.table.report("r", self.now_s)
+        if report is not None:
+            self.table.reported(report, self.now_s)
+        return report
+
+
+def run(start: int) -> HeldRun:
+    return HeldRun("g", "t", 0, RunKey(start, 5))
+
+
+@pytest.fixture
+def table() -> Table:
+    table = Table()
+    assert table.report().living == [Living("a")]  # it may hold something since before
+    assert table.report() is None
+    return table
+
+
+def test_what_a_consumer_still_has_after_a_moment_is_kept_for_it(table: Table) -> None:
+    table.give(run(0))
+    table.give(run(1))
+    assert table.report(SETTLED_S / 2) is None
+    table.out.discard(run(1))  # acknowledged
+    assert table.report(SETTLED_S).living == [Living("a", [run(0)])]
+    assert table.report(1) is None, "once is enough"
+
+
+def test_a_consumer_is_reported_as_long_as_it_gives_signs_of_life_and_holds_something(
+    table: Table,
+) -> None:
+    for _ in range(3):
+        table.now_s += RENEW_S + 1
+        table.seen(is_push=False)
+        assert table.report().living == [Living("a")]
+    table.holds = False
+    table.now_s += RENEW_S + 1
+    table.seen()
+    assert table.report() is None
+    table.holds = True
+    assert table.report(1) is None, "it is looked at now and then"
+    table.now_s += RENEW_S
+    table.seen()
+    assert table.report().living == [Living("a")]
+    assert table.report(FORGOTTEN_S - 2) is None, "it is silent"
+    assert table.report(2) is None
+    assert len(table.table) == 0
+
+
+def test_an_answer_that_is_not_written_out_has_not_arrived(table: Table) -> None:
+    answer = table.give(run(0), unwritten_bytes=10)
+    assert table.report(SETTLED_S) is None
+    answer.unwritten_bytes = 0
+    assert table.report(1).living == [Living("a", [run(0)])]
+
+
+def test_a_consumer_that_does_not_come_back_is_gone_and_so_is_what_was_on_its_way(
+    table: Table,
+) -> None:
+    table.give(run(0))
+    table.table.connection_lost(FIRST, table.now_s)
+    assert table.report(GONE_S - 1) is None
+    report = table.report(1)
+    assert (report.gone, report.returned) == ([Gone("a", is_certain=False)], [run(0)])
+    assert len(table.table) == 0
+
+
+def test_a_consumer_that_comes_back_keeps_what_it_had(table: Table) -> None:
+    table.give(run(0))
+    table.table.connection_lost(FIRST, table.now_s)
+    table.now_s += 2
+    table.seen(SECOND)
+    table.table.connection_lost(FIRST, table.now_s)  # told late: it is another one by now
+    # Whether the last messages had arrived, nobody knows: they are neither kept nor shown early.
+    assert table.report(GONE_S) is None
+    table.give(run(1))
+    assert table.report(SETTLED_S).living == [Living("a", [run(1)])]
+
+
+def test_goodbye_is_certain_and_reported_until_the_leader_knows(table: Table) -> None:
+    table.table.left("a")
+    first = table.table.report("r", table.now_s)
+    assert first is not None
+    assert first.gone == [Gone("a", is_certain=True)]
+    assert table.report() == first, "nobody has taken the first one"
+    assert table.report() is None
+
+
+def test_an_answer_that_got_lost_is_given_back_and_not_kept(table: Table) -> None:
+    runs = [run(0)]
+    table.table.given("a", SimpleNamespace(unwritten_bytes=0), runs, table.now_s)
+    table.table.not_given(runs, "a")
+    report = table.report(SETTLED_S)
+    assert (report.living, report.returned) == ([], runs)
+    assert table.report(5) is None
+
+
+def test_others_are_not_listed() -> None:
+    table = LiveConsumers(lambda _client_id: True, lambda _run: True)
+    table.seen("simple", FIRST, 0, is_push=False)
+    table.seen("", FIRST, 0, is_push=True)
+    assert len(table) == 0
+
+
+def test_a_connection_takes_all_with_it_that_were_heard_there_last() -> None:
+    table = LiveConsumers(lambda _client_id: False, lambda _run: True)
+    for client_id in "abc":
+        table.seen(client_id, FIRST, 0, is_push=True)
+    table.seen("b", SECOND, 1, is_push=False)
+    table.left("c")
+    table.connection_lost(FIRST, 2)
+    report = table.report("r", 2 + GONE_S)
+    assert report is not None
+    assert report.gone == [Gone("c", is_certain=True), Gone("a", is_certain=False)]
+    table.connection_lost(SECOND, 10)
+    assert len(table) == 3

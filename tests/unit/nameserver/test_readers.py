@@ -1,0 +1,167 @@
+"""Whom a nameserver shows what: by the users of each broker group, also before it knows them."""
+
+import random
+
+import pytest
+
+from dledger.access.policies import Action, Kind, Need, make_rule
+from dledger.clock import ManualClock
+from nameserver.authorizer import RIGHTS
+from nameserver.handlers import NameserverProcessor
+from nameserver.read_access import KnownUser, Readers
+from nameserver.route_table import RouteTable
+
+HERE = "10.0.0.1"
+SEE = Need(Kind.CLUSTER, "*", (Action.GET,))
+TOPICS = sorted(
+    ["%DLQ%shop", "%RETRY%shop", "%RETRY%shop-2", "TBW102", "bills", "orders", "orders-x"]
+)
+
+
+def user(*rules, secret="s", until_ms=0, is_super=False):
+    return KnownUser(((secret, until_ms),), is_super, tuple(make_rule(*rule) for rule in rules))
+
+
+def readers(**groups):
+    made = Readers()
+    for name, users in groups.items():
+        made.registered(name, has_users=True, leads=True)
+        if users is not None:
+            made.put(name, users, leads=True)
+    return made
+
+
+def ask(made, name="ann", secret="s", source=HERE, now_ms=0):
+    return made.reader(name, source, lambda known: known == secret, now_ms)
+
+
+class TestTopics:
+    @pytest.mark.parametrize(
+        ("rules", "seen"),
+        [
+            ([], []),
+            ([("Topic:orders", ["Pub"])], ["orders"]),
+            ([("Topic:orders*", ["Sub"])], ["orders", "orders-x"]),
+            ([("Group:shop", ["Sub"])], ["%DLQ%shop", "%RETRY%shop"]),
+            ([("Topic:*", ["Create"])], ["TBW102", "bills", "orders", "orders-x"]),
+            ([("*", ["Get"])], TOPICS),
+            ([("Cluster:*", ["Get"])], TOPICS),
+            ([("Topic:orders*", ["Pub"], ["192.168.0.0/16"])], []),
+        ],
+    )
+    def test_a_list_has_those_to_which_one_has_a_right(self, rules, seen):
+        reader = ask(readers(a={"ann": user(*rules)}))
+        assert list(reader.topics("a", TOPICS)) == seen
+        assert [topic for topic in TOPICS if reader.has_right(topic) and topic != "TBW102"] == [
+            topic for topic in seen if topic != "TBW102"
+        ]
+
+    def test_a_denied_one_is_left_out_unless_another_right_is_left(self):
+        denied = make_rule("Topic:orders", ["All"], allow=False)
+        partly = make_rule("Topic:orders-x", ["Pub"], allow=False)
+        known = KnownUser((("s", 0),), False, (make_rule("Topic:*", ["All"]), denied, partly))
+        assert list(ask(readers(a={"ann": known})).topics("a", TOPICS)) == [
+            "TBW102",
+            "bills",
+            "orders-x",
+        ]
+
+    def test_the_short_way_to_a_list_finds_what_each_topic_alone_would(self):
+        chance = random.Random(7)
+        names = sorted({"".join(chance.choices("ab%", k=chance.randint(1, 4))) for _ in range(60)})
+        names += [f"%RETRY%{name}" for name in names]
+        names.sort()
+        for _ in range(200):
+            rules = tuple(
+                make_rule(
+                    chance.choice(["Topic:", "Group:"])
+                    + chance.choice([*names[:20], "a*", "b*", "*"]),
+                    chance.sample([*Action], 2),
+                    chance.choice([[], [HERE], ["1.1.1.1"]]),
+                    allow=chance.random() < 0.6,
+                )
+                for _ in range(chance.randint(0, 6))
+            )
+            known = KnownUser((("s", 0),), False, rules)
+            reader = ask(readers(a={"ann": known}))
+            assert list(reader.topics("a", names)) == [n for n in names if known.sees(n, HERE)], (
+                rules
+            )
+
+    def test_all_users_find_brokers_by_the_names_that_clients_ask_for(self):
+        reader = ask(readers(a={"ann": user()}))
+        for topic in ("TBW102", "RMQ_SYS_TRACE_TOPIC", "a", "C", "C_REPLY_TOPIC"):
+            assert reader.sees("a", "C", topic)
+            assert not ask(readers(a={"ann": user()}), name="").sees("a", "C", topic)
+        assert not reader.sees("a", "C", "orders")
+
+
+class TestWho:
+    def test_a_wrong_secret_or_an_ended_one_is_nobodys(self):
+        made = readers(a={"ann": user(("*", ["All"]), until_ms=1000)})
+        assert ask(made, now_ms=999).is_user
+        assert ask(made, now_ms=999).until_ms == 1000
+        assert not ask(made, now_ms=1000).is_user
+        assert not ask(made, secret="x").is_user
+        assert not ask(made, name="ben").is_user
+
+    def test_a_group_that_no_longer_knows_him_shows_him_nothing(self):
+        rule = ("*", ["All"])
+        reader = ask(readers(a={"ann": user(rule)}, b={}))
+        assert reader.sees("a", "C", "orders")
+        assert not reader.sees("b", "C", "orders")
+        assert not reader.may(SEE)  # what is the nameserver's own takes the right in all groups
+        assert ask(readers(a={"ann": user(rule)}, b={"ann": user(rule)})).may(SEE)
+
+    def test_a_group_whose_users_are_not_known_yet_is_shown_to_nobody(self):
+        reader = ask(readers(a=None))
+        assert not reader.sees("a", "C", "TBW102")
+        assert reader.topics("a", TOPICS) == ()
+
+    def test_groups_of_earlier_versions_and_without_users_are_shown_to_everybody(self):
+        made = Readers()
+        assert made.registered("old", has_users=None, leads=True) is None
+        assert made.registered("open", has_users=False, leads=True) is None
+        nobody = ask(made, name="")
+        assert nobody.is_user
+        assert nobody.sees("old", "C", "orders")
+        assert nobody.topics("open", TOPICS) == TOPICS
+        assert not nobody.may(SEE)
+
+    def test_without_users_from_now_on_by_the_leaders_word(self):
+        made = readers(a={"ann": user()})
+        made.registered("a", has_users=False, leads=False)
+        assert not ask(made, name="").is_user
+        made.registered("a", has_users=False, leads=True)
+        assert ask(made, name="").is_user
+
+
+class TestTelling:
+    def test_the_first_replica_is_asked_and_then_the_leader_alone_is_believed(self):
+        made = Readers()
+        assert made.registered("a", has_users=True, leads=False) is False
+        made.put("a", {"ann": user()}, leads=False)
+        assert made.registered("a", has_users=True, leads=False) is True
+        made.put("a", {}, leads=False)
+        assert ask(made).is_user
+        made.put("a", {}, leads=True)
+        assert not ask(made).is_user
+
+    def test_followers_speak_for_a_leader_of_an_earlier_version(self):
+        made = readers(a={"ann": user()})
+        made.registered("a", has_users=None, leads=True)
+        assert made.registered("a", has_users=True, leads=False) is False
+        made.put("a", {}, leads=False)
+        assert not ask(made).is_user
+
+    def test_the_users_of_a_group_that_is_gone_are_forgotten(self):
+        made = readers(a={"ann": user()}, b={})
+        version = made.version
+        made.keep_only(["b"])
+        assert made.version > version
+        assert made.registered("a", has_users=True, leads=False) is False
+
+
+def test_every_request_has_a_declared_right():
+    processor = NameserverProcessor(RouteTable(), ManualClock())
+    assert {*processor._handlers} == {*RIGHTS}

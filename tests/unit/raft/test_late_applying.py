@@ -1,0 +1,130 @@
+"""A leader applies together what it has answered and nobody waits for."""
+
+import asyncio
+
+import pytest
+
+from dledger.raft.config import RaftConfig
+from dledger.raft.node import PUT_OFF_BYTES_MAX, PUT_OFF_COUNT_MAX
+from tests.support.raft_group import RaftGroup
+from tests.support.virtual_loop import run_virtual
+
+DELAY_S = RaftConfig().apply_delay_ms / 1000
+
+
+async def started():
+    group = RaftGroup(3, delay_s=0.0001, sync_delay_s=0.0001)
+    await group.start()
+    await group.put(b"first")
+    await group.converged()
+    return group, await group.serving_leader()
+
+
+async def answered(leader, body=b"", *, may_wait=True, callback=lambda *_: None):
+    """Proposes, and returns how much is not applied when the answer is heard."""
+    heard = asyncio.get_running_loop().create_future()
+
+    def on_committed():
+        heard.set_result(None)  # raises, and ends the replica, if it is called twice
+        return may_wait
+
+    leader.propose(b"\x10" + body, callback, on_committed)
+    await heard
+    return unapplied(leader)
+
+
+def unapplied(leader):
+    return leader.commit_index - leader.applied_index
+
+
+def test_it_is_applied_within_the_delay_from_the_first_and_each_gets_its_result():
+    async def main():
+        group, leader = await started()
+        errors = []
+        for number in range(5):
+            assert await answered(leader, callback=lambda _, e: errors.append(e)) == number + 1
+            await asyncio.sleep(DELAY_S / 8)
+        assert errors == []
+        await asyncio.sleep(DELAY_S / 2)
+        assert (unapplied(leader), errors, group.fatal) == (0, [None] * 5, {})
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_only_little_is_put_off():
+    async def main():
+        group, leader = await started()
+        counts = [await answered(leader) for _ in range(PUT_OFF_COUNT_MAX)]
+        assert counts == [*range(1, PUT_OFF_COUNT_MAX), 0]
+        half = bytes(PUT_OFF_BYTES_MAX // 2)
+        assert [await answered(leader, half) for _ in range(3)] == [1, 0, 1]
+        await group.stop()
+
+    run_virtual(main())
+
+
+async def _is_asked(leader):
+    leader.apply_answered()
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        _is_asked,
+        lambda leader: leader.read_barrier(),
+        lambda leader: leader.submit(b"\x10"),
+        lambda leader: answered(leader, may_wait=False),
+        lambda leader: leader.transfer_leadership(),
+        lambda leader: leader.stop(),
+    ],
+    ids=["asked", "read", "other entry", "awaited entry", "hand-over", "stop"],
+)
+def test_it_is_applied_at_once_when_something_needs_it(event):
+    async def main():
+        group, leader = await started()
+        began = group.loop.time()
+        assert await answered(leader) == 1
+        index = leader.commit_index
+        await event(leader)
+        assert leader.applied_index >= index
+        assert group.loop.time() - began < DELAY_S / 2
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_nothing_is_answered_early_behind_an_entry_that_may_change_the_answer():
+    async def main():
+        group, leader = await started()
+        seen = []
+        group.pause(leader.replica_id)  # then it hears of all three commits at once
+        before = leader.applied_index
+        leader.propose(b"\x10deletes the topic", lambda *_: None)
+        for _ in range(2):
+            leader.propose(b"\x10", lambda *_: None, lambda: seen.append(leader.applied_index))
+        await asyncio.sleep(0.002)
+        group.resume(leader.replica_id)
+        await group.converged()
+        assert leader.applied_index == before + 3
+        assert before not in seen
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_a_callback_that_asks_for_applying_has_nothing_applied_twice():
+    async def main():
+        group, leader = await started()
+
+        def on_committed():
+            leader.apply_answered()
+            return False
+
+        await answered(leader)
+        leader.propose(b"\x10", lambda *_: leader.apply_answered(), on_committed)
+        await group.converged()
+        assert group.fatal == {}
+        await group.stop()
+
+    run_virtual(main())

@@ -1,0 +1,45 @@
+"""Who has no leader for long hears why, once, and when that is over."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from dledger.raft.group_configuration import Configuration
+from dledger.raft.quorum_monitor import PATIENCE_S, MajorityWatch
+from tests.support.one_replica import group_of
+
+
+class Engine:
+    leader: str | None = None
+
+    def has_leader(self) -> bool:
+        return self.leader is not None
+
+    def raft_leader_id(self) -> str | None:
+        return self.leader
+
+    def configuration(self) -> Configuration:
+        return group_of("a", "b", "c")
+
+    def unreached_voters(self, _configuration: Configuration) -> list[str]:
+        return ["b", "c"]
+
+
+def test_a_group_without_a_majority_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+    engine = Engine()
+    watch = MajorityWatch(engine)
+    with caplog.at_level(logging.INFO):
+        for now in (100.0, 100.0 + PATIENCE_S / 2):
+            watch.look(now)
+        assert caplog.messages == []
+        for more in (1, 2, 3):
+            watch.look(100.0 + more * PATIENCE_S)
+        [said] = caplog.messages
+        assert "no majority" in said and "b or c" in said
+        engine.leader = "b"
+        for _ in range(2):
+            watch.look(100.0 + 4 * PATIENCE_S)
+    assert [message for message in caplog.messages if "again" in message] == caplog.messages[1:]
+    assert len(caplog.messages) == 2

@@ -1,0 +1,93 @@
+"""Where replicas are looked for, and when the leader writes down that one has moved."""
+
+import pytest
+
+from dledger.raft.group_configuration import Configuration, Member
+from dledger.raft.interfaces import Identity
+from dledger.raft.peer_addresses import Places
+
+
+def member(name, place=1, incarnation=0):
+    return Member(
+        id=name,
+        number=ord(name) - ord("a"),
+        incarnation=incarnation,
+        address=f"{name}{place}:10911",
+        raft_address=f"{name}{place}:10912",
+    )
+
+
+def group(*members):
+    return Configuration(members=members)
+
+
+def word(name, place, incarnation=0):
+    said = member(name, place)
+    return Identity(name, incarnation, "d", said.raft_address, address=said.address)
+
+
+NAMES = {"a", "b", "c"}
+KNOWN = group(member("a"), member("b"), member("c"))
+
+
+def test_the_configuration_goes_first_then_the_replicas_word_then_the_file():
+    places = Places("a", 0, group(member("a"), member("b", 3), member("c")))
+    assert places.others(member("b")) == ("b3:10912",)
+    assert places.hear(word("b", 2), NAMES)
+    assert not places.hear(word("b", 2), NAMES)
+    assert places.others(member("b")) == ("b2:10912", "b3:10912")
+    assert places.others(member("b", 2)) == ("b3:10912",)
+    assert places.others(member("c")) == ()
+
+
+def test_a_replica_has_moved_once_it_was_reached_where_it_says():
+    places = Places("a", 0, KNOWN)
+    places.hear(word("b", 2), NAMES)
+    assert places.moved(KNOWN) is None
+    places.reached("b", "b1:10912")
+    assert places.moved(KNOWN) is None, "it is still where it was"
+    places.reached("b", "b2:10912")
+    moved = places.moved(KNOWN)
+    assert moved == member("b", 2)
+    after = KNOWN.with_changed(moved)
+    assert [found.address for found in after.members] == ["a1:10911", "b2:10911", "c1:10911"]
+    assert (after.voters, after.next_incarnation) == (KNOWN.voters, KNOWN.next_incarnation)
+    assert places.moved(after) is None
+    places.hear(word("b", 1), NAMES)
+    places.reached("b", "b1:10912")
+    assert places.moved(after) == member("b"), "and back"
+
+
+def test_this_replica_has_moved_once_a_peer_reached_it_there():
+    places = Places("a", 0, group(member("a", 2), member("b"), member("c")))
+    assert places.word("a") == ("a2:10911", "a2:10912")
+    assert places.moved(KNOWN) is None, "perhaps only this machine knows its name"
+    places.reached("a", "a2:10912")
+    assert places.moved(KNOWN) == member("a", 2)
+
+
+@pytest.mark.parametrize("silent", [Identity("b", 0, "d"), Identity("b", 0, "d", "b2:10912")])
+def test_who_only_repeats_what_the_group_knew_says_nothing(silent):
+    places = Places("a", 0, KNOWN)
+    assert not places.hear(silent, NAMES)
+    places.reached("b", "b2:10912")
+    assert places.moved(KNOWN) is None
+
+
+def test_the_word_of_an_earlier_life_does_not_count():
+    places = Places("a", 0, KNOWN)
+    places.hear(word("b", 1), NAMES)
+    places.reached("b", "b1:10912")
+    again = Member(
+        id="b", number=1, incarnation=4, address="new:1", raft_address="b1:10912", is_voter=False
+    )
+    assert places.moved(group(member("a"), again)) is None
+
+
+def test_who_left_is_forgotten():
+    places = Places("a", 0, KNOWN)
+    for number in range(100):
+        places.hear(word("b", 2)._replace(replica_id=f"x{number}"), {"a", f"x{number}"})
+        places.reached(f"x{number}", "x:1")
+    assert places.word("x98") == ("", "")
+    assert places.word("a") == ("a1:10911", "a1:10912")

@@ -1,0 +1,98 @@
+"""When clients have taken all descriptors: the log goes on, the rest waits, nothing has failed."""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from dledger.errors import DiskFullError
+from dledger.net.descriptors import raise_limit
+from store.log.commit_log import CommitLog
+from store.log.config import KIB, StoreConfig
+from store.log.group_commit import InlineSyncWorker
+from store.reserved_descriptors import SPARE
+from store.state.snapshots import Snapshots
+from store.state.state_store import StateStore
+
+
+@contextmanager
+def all_taken() -> Iterator[None]:
+    """Leaves nothing but what is kept back."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    taken = [os.open(os.devnull, os.O_RDONLY)]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/proc/self/fd"))), hard))
+    try:
+        while True:
+            try:
+                taken.append(os.dup(taken[0]))
+            except OSError as error:
+                assert error.errno == errno.EMFILE
+                break
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        for file in taken:
+            os.close(file)
+
+
+@pytest.fixture
+def _spare() -> Iterator[None]:
+    SPARE.keep(12)
+    yield
+    SPARE.keep(0)
+
+
+@pytest.mark.usefixtures("_spare")
+def test_the_log_goes_on(tmp_path: Path) -> None:
+    config = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0, tail_cache_bytes=0)
+    log = CommitLog.open(tmp_path, config, sync_worker=InlineSyncWorker())
+    log.append(1, 1, bytes(1000))
+    with all_taken():
+        for index in range(2, 200):  # new segments, synced names
+            log.append(index, 1, bytes(1000))
+            log.request_sync()
+        log.save_vote(2, "a")
+        assert [log.read_entries(index, 1, 1)[0].index for index in (1, 100, 199)] == [1, 100, 199]
+    assert (log.durable_index, log.failure) == (199, None)
+    log.close()
+
+
+def test_a_snapshot_waits_for_a_descriptor(tmp_path: Path) -> None:
+    store = StateStore.open(tmp_path / "state", map_bytes=1 << 20, boot_id=lambda: "b")
+    snapshots = Snapshots(tmp_path / "snapshots")
+    with all_taken(), store.copying() as copy_to, pytest.raises(DiskFullError):
+        snapshots.prepare(copy_to)
+    with store.copying() as copy_to:
+        snapshots.commit(snapshots.prepare(copy_to))
+    store.close()
+
+
+def test_without_any_spare_one_a_new_segment_is_refused_and_nothing_has_failed(
+    tmp_path: Path,
+) -> None:
+    config = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0)
+    log = CommitLog.open(tmp_path, config, sync_worker=InlineSyncWorker())
+    log.append(1, 1, bytes(50_000))
+    with all_taken(), pytest.raises(DiskFullError, match="Too many open files"):
+        log.append(2, 1, bytes(50_000))
+    log.append(2, 1, bytes(50_000))
+    log.close()
+
+
+def test_a_server_may_have_as_many_files_as_it_may_at_all() -> None:
+    code = f"""
+import resource
+_, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, hard))
+from {raise_limit.__module__} import raise_limit
+assert raise_limit() == resource.getrlimit(resource.RLIMIT_NOFILE)[0] == min(hard, 1 << 20)
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

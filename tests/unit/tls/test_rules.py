@@ -1,0 +1,265 @@
+"""TLS without a socket: settings, names, bounds for strangers, files that change."""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+import re
+import time
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from dledger.errors import ConfigError
+from dledger.tls.config import TlsConfig, TlsSection, client_tls
+from dledger.tls.connection_limits import StrangerLimits, Strangers, source_of
+from dledger.tls.contexts import Renewed, client_context, server_context
+from dledger.tls.expiry import ExpiryWatch, days_left, end_of_authorities, end_of_certificate
+from dledger.tls.exposure_warning import warn_if_open
+from dledger.tls.hostnames import is_for
+from tests.support.certificates import EXPIRED_DAYS, Certificates
+
+
+@pytest.mark.parametrize(
+    ("settings", "field"),
+    [
+        ({"key": Path("k")}, "key"),
+        ({"ca": Path("c")}, "ca"),
+        ({"client_certificates": "required"}, "client_certificates"),
+        ({"raft": "enforcing"}, "raft"),
+    ],
+)
+def test_settings_that_contradict_each_other_are_refused(settings, field):
+    with pytest.raises(ConfigError) as caught:
+        TlsSection(**settings)
+    assert caught.value.field == field
+
+
+def test_replicas_speak_tls_as_soon_as_they_can_know_each_other():
+    files = {"certificate": Path("c"), "ca": Path("a")}
+    assert TlsSection().raft_mode == "disabled"
+    assert TlsSection(mode="enforcing", certificate=Path("c")).raft_mode == "disabled"
+    assert TlsSection(**files).raft_mode == "permissive"
+    assert TlsSection(mode="enforcing", **files).raft_mode == "enforcing"
+    assert TlsSection(mode="enforcing", raft="permissive", **files).raft_mode == "permissive"
+
+
+@pytest.mark.parametrize(
+    ("given", "environ", "expected"),
+    [
+        (None, {}, None),
+        (True, {}, TlsConfig()),
+        (False, {"DLEDGER_TLS": "1"}, None),
+        (None, {"DLEDGER_TLS": "1"}, TlsConfig()),
+        (None, {"DLEDGER_TLS": "0", "DLEDGER_TLS_CA": "ca"}, None),
+        (None, {"DLEDGER_TLS": "unverified"}, TlsConfig(verify=False)),
+        (None, {"DLEDGER_TLS_CA": "ca.pem"}, TlsConfig(ca="ca.pem")),
+        (True, {"DLEDGER_TLS_CA": "ca.pem"}, TlsConfig(ca="ca.pem")),
+        (TlsConfig(ca="own"), {"DLEDGER_TLS_CA": "ca.pem"}, TlsConfig(ca="own")),
+    ],
+)
+def test_clients_take_what_is_given_and_then_the_environment(given, environ, expected):
+    assert client_tls(given, environ) == expected
+
+
+def test_a_word_that_means_nothing_is_refused():
+    with pytest.raises(ConfigError, match="must be 1, 0, permissive or unverified"):
+        client_tls(None, {"DLEDGER_TLS": "maybe"})
+
+
+@pytest.mark.parametrize(
+    ("names", "host", "holds"),
+    [
+        ([("DNS", "mq.example.com")], "MQ.example.com", True),
+        ([("DNS", "mq.example.com")], "example.com", False),
+        ([("DNS", "*.example.com")], "mq.example.com", True),
+        ([("DNS", "*.example.com")], "a.mq.example.com", False),
+        ([("DNS", "*.example.com")], ".example.com", False),
+        ([("DNS", "10.0.0.1")], "10.0.0.1", False),
+        ([("IP Address", "10.0.0.1")], "10.0.0.1", True),
+        ([("IP Address", "10.0.0.1")], "10.0.0.2", False),
+        ([("IP Address", "0:0:0:0:0:0:0:1")], "[::1]", True),
+        ([], "mq", False),
+    ],
+)
+def test_a_certificate_is_for_the_hosts_it_names(names, host, holds):
+    assert is_for({"subjectAltName": names}, host) is holds
+
+
+def test_nobody_is_known_without_a_certificate():
+    assert not is_for(None, "mq")
+    assert not is_for({}, "mq")
+
+
+def test_one_ipv6_host_counts_once():
+    assert source_of("2001:db8::1") == source_of("2001:db8::ffff:1") != source_of("2001:db9::1")
+    assert source_of("::ffff:10.0.0.1") == source_of("10.0.0.1") == "10.0.0.1"
+
+
+def test_strangers_make_room_for_others():
+    strangers: Strangers[int] = Strangers(
+        StrangerLimits(connections_max=4, connections_per_address_max=3)
+    )
+    assert [strangers.came(number, "a") for number in range(3)] == [None] * 3
+    assert strangers.came(3, "a") == 0  # its own oldest
+    assert strangers.came(4, "b") is None
+    assert strangers.came(5, "b") == 1  # the oldest of who has most
+    strangers.left(1, "a")  # twice is no harm
+    strangers.left(2, "a")
+    assert len(strangers) == 3
+
+
+def test_strangers_keep_their_bounds_whatever_happens():
+    rng = random.Random(17)
+    limits = StrangerLimits(connections_max=20, connections_per_address_max=6)
+    strangers: Strangers[int] = Strangers(limits)
+    here: dict[int, str] = {}
+    for number in range(5000):
+        if here and rng.random() < 0.45:
+            who = rng.choice(list(here))
+            strangers.left(who, here.pop(who))
+        else:
+            host = f"h{int(rng.expovariate(0.5))}"
+            gone = strangers.came(number, host)
+            here[number] = host
+            if gone is not None:
+                del here[gone]
+        assert len(strangers) == len(here) <= 20
+        assert max(map(list(here.values()).count, set(here.values())), default=0) <= 6
+
+
+def test_handshakes_wait_their_turn_and_one_host_does_not_hold_up_another():
+    strangers: Strangers[int] = Strangers(StrangerLimits(handshakes_per_address_s=10))
+    waits = [strangers.handshake_wait_s("a", 100.0) for _ in range(30)]
+    assert waits[:10] == [0.0] * 10
+    assert waits[-1] == pytest.approx(2.0)
+    assert strangers.handshake_wait_s("b", 100.0) == 0.0
+    assert strangers.handshake_wait_s("a", 103.0) == 0.0
+
+
+def rewrite(path: Path, content: bytes, at_s: int) -> None:
+    path.write_bytes(content)
+    os.utime(path, (at_s, at_s))  # a clock that ticks between two writes
+
+
+def test_certificates_are_renewed_when_files_change_and_stay_while_they_are_half_written(
+    tmp_path, caplog
+):
+    caplog.set_level(logging.INFO)
+    certificates = Certificates(tmp_path)
+    path = certificates.file()
+    renewed = Renewed(partial(server_context, path), [path])
+    first = renewed.context()
+    assert renewed.context() is first
+
+    whole = certificates.issue("localhost").pem
+    for number, size in enumerate((0, 100, len(whole) // 2)):
+        rewrite(path, whole[:size], 1000 + number)
+        assert renewed.context() is first
+    [warning] = [r for r in caplog.records if r.levelno >= logging.WARNING]
+    assert "the old ones stay" in warning.getMessage()
+    path.unlink()
+    assert renewed.context() is first
+
+    rewrite(path, whole, 2000)
+    second = renewed.context()
+    assert second is not first
+    assert renewed.context() is second
+    assert len([r for r in caplog.records if r.levelno >= logging.WARNING]) == 1
+
+
+def test_files_that_cannot_be_used_are_named_with_the_reason(tmp_path):
+    certificates = Certificates(tmp_path)
+    good, other = certificates.issue("a"), certificates.issue("b")
+    certificate, key = tmp_path / "c.pem", tmp_path / "k.pem"
+    certificate.write_bytes(good.certificate)
+    key.write_bytes(other.key)
+    garbage = tmp_path / "garbage"
+    garbage.write_text("no PEM")
+    cases = [
+        (partial(server_context, certificate, key), f"{key}.*does not belong to"),
+        (partial(server_context, certificate), "or the key must be named"),
+        (partial(server_context, tmp_path / "none.pem"), "none.pem.*No such file"),
+        (partial(server_context, garbage), "must hold a certificate"),
+        (partial(client_context, TlsConfig(ca=garbage)), "must hold certificates of authorities"),
+        (partial(client_context, TlsConfig(ca=tmp_path / "gone")), "gone.*No such file"),
+    ]
+    for make, text in cases:
+        with pytest.raises(ConfigError, match=text):
+            make()
+
+
+def test_a_key_with_a_password_is_refused_and_nobody_is_asked(tmp_path):
+    from cryptography.hazmat.primitives import serialization
+
+    issued = Certificates(tmp_path).issue("a")
+    key = serialization.load_pem_private_key(issued.key, None)
+    locked = key.private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.BestAvailableEncryption(b"secret"),
+    )
+    path = tmp_path / "locked.pem"
+    path.write_bytes(issued.certificate + locked)
+    with pytest.raises(ConfigError, match="protected by a password"):
+        server_context(path)
+
+
+@pytest.mark.parametrize(
+    ("host", "settings", "asks", "text"),
+    [
+        ("127.0.0.1", {}, False, None),
+        ("localhost", {}, False, None),
+        ("[::1]", {}, False, None),
+        ("0.0.0.0", {}, False, "without a certificate.* and without users"),
+        ("::", {"certificate": Path("c")}, False, "on :: without users"),
+        ("mq.example", {}, True, "without a certificate that proves who answers. "),
+        ("0.0.0.0", {"certificate": Path("c")}, True, None),
+    ],
+)
+def test_an_open_server_says_so_once(host, settings, asks, text, caplog):
+    warn_if_open(host, TlsSection(**settings), asks_for_users=asks)
+    if text is None:
+        assert caplog.messages == []
+    else:
+        [line] = caplog.messages
+        assert re.search(text, line)
+
+
+def test_metrics_that_name_the_teams_topics_are_part_of_the_warning(caplog):
+    with_certificate = TlsSection(certificate=Path("c"))
+    for host in ("0.0.0.0", "127.0.0.1"):
+        warn_if_open(
+            host, with_certificate, asks_for_users=True, names_without="a token for metrics"
+        )
+    [line] = caplog.messages
+    assert "without a token for metrics: everybody who reaches it learns the names of" in line
+
+
+def test_a_certificate_that_ends_soon_is_named_in_time(tmp_path, caplog):
+    certificates = Certificates(tmp_path)
+    now = time.time()
+    lasts = certificates.file("lasts", days=60)
+    assert end_of_certificate(lasts) == pytest.approx(now + 60 * 86_400, abs=60)
+    assert end_of_certificate(certificates.file("over", days=EXPIRED_DAYS)) == 0
+    assert end_of_authorities(certificates.ca) > now + 60 * 86_400
+    ExpiryWatch(certificates.section(lasts)).look()
+    assert not caplog.records
+    watch = ExpiryWatch(certificates.section(certificates.file("soon", days=13)))
+    watch.look()
+    watch.look()  # said already
+    [warning] = [record.getMessage() for record in caplog.records]
+    assert "soon.pem ends in 13 days" in warning
+    assert "dledger cert create --dir" in warning
+    ExpiryWatch(certificates.section(certificates.file("over", days=EXPIRED_DAYS))).look()
+    assert "over.pem has ended" in caplog.records.pop().getMessage()
+    assert days_left(certificates.section(lasts)) == 59
+    assert days_left(TlsSection()) is None
+    section = certificates.section(lasts)
+    lasts.write_text("half written")
+    assert days_left(section) == 0
+    ExpiryWatch(TlsSection()).look()
+    ExpiryWatch(TlsSection(certificate=tmp_path / "missing.pem")).look()
+    assert len(caplog.records) == 1
