@@ -1,17 +1,10 @@
-"""What every part of a broker is given: protocols only.
-
-A part that uses more of the broker names it in a protocol of its own, beside its code. What is
-behind all of them is `broker.context.Shared`.
-
-What the parts of one broker share.
-"""
+"""The state and low-level services that all handlers of a broker share."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from broker.access.authorizer import Guard
 from broker.access.permissions import SEE_ALL
@@ -42,108 +35,34 @@ from store.state.state_store import StateStore
 FATAL_ERRORS = (InvariantError, DiskFailureError, CorruptRecordError)
 
 
-class BrokerContext(Protocol):
-    """What every part may use.
+@dataclass(slots=True, kw_only=True)
+class BrokerContext:
+    """The shared state of one replica, passed to every handler and service.
 
     Attributes:
-        config: As loaded, with the group's settings.
-        clock: Time.
-        group_clock: Time by which things get old, whatever wall clocks do.
-        store: Replicated state as applied here.
+        config: The loaded configuration, with the broker group's replicated settings applied.
+        clock: The local clock.
+        group_clock: The replicated clock that measures ages, regardless of wall clock changes.
+        store: The replicated state as applied on this replica.
         log: The CommitLog.
         raft: Proposals and leadership.
-        gate: Whether writes are accepted.
-        tasks: Owner of background work.
-        on_fatal: Ends the process.
-        host, port: Where clients reach this replica.
-        grpc_address: Where 5.x clients are told to reach it, as `host:port`; empty: nowhere.
-        boot_ms: When it started.
-        pid: Of the process, for people.
-        shared_host: Returns the address that goes with the leadership, packed, while it is here.
-    """
-
-    config: BrokerConfig
-    clock: Clock
-    group_clock: GroupClock
-    store: StateStore
-    log: LogView
-    raft: RaftView
-    gate: WriteGate
-    tasks: Tasks
-    host: str
-    port: int
-    grpc_address: str
-    boot_ms: int
-    pid: int
-
-    @property
-    def on_fatal(self) -> Callable[[BaseException], None]: ...
-    @property
-    def shared_host(self) -> Callable[[], bytes]: ...
-
-    def require(self, command: Command, *needs: Need) -> None:
-        """Returns if whoever sent a request may also do what its handler found it to touch.
-
-        Raises:
-            PermissionDeniedError: He may not.
-        """
-        ...
-
-    def may(self, command: Command, need: Need) -> bool:
-        """Whether whoever sent a request may see something; what he may not see is left out."""
-        ...
-
-    def visible(
-        self, command: Command, names: Iterable[str], need: Callable[[str], Need]
-    ) -> list[str]:
-        """Returns those of all topics or groups that whoever sent a request may see.
-
-        Args:
-            command: The request.
-            names: All there are.
-            need: Returns what it takes to see one.
-
-        Raises:
-            PermissionDeniedError: He may see none.
-        """
-        ...
-
-    @property
-    def address(self) -> str:
-        """Where clients reach this replica, as `host:port`."""
-        ...
-
-    @property
-    def member(self) -> Member | None:
-        """This replica in the group's configuration; None if it is not in it."""
-        ...
-
-    @property
-    def follower_broker_id(self) -> int:
-        """Under which broker id this replica registers while it does not lead."""
-        ...
-
-    def address_of(self, replica_id: str | None) -> str | None:
-        """Returns the client address of a replica of the group, None for an unknown one."""
-        ...
-
-
-# ruff: noqa: D102 - methods are as in BrokerContext
-
-
-@dataclass(slots=True, kw_only=True)
-class Shared:
-    """A `broker.context.BrokerContext`, and what some parts use besides.
-
-    Attributes:
-        appender: Collects messages into proposals.
-        clients: Who is connected, by group.
-        long_polls: Pulls that wait.
-        statistics: What passes through.
-        activity: Who took what, for people who look for it.
-        quotas: How much of it may.
-        guard: Who may do what; None: nobody is asked.
-        counters: What runtime information shows, by name.
+        appender: Batches messages into proposals.
+        gate: Decides whether writes are accepted.
+        clients: The connected clients, by producer or consumer group.
+        long_polls: Pulls that are waiting for messages.
+        tasks: The owner of background tasks.
+        on_fatal: Stops the broker after a fatal error.
+        host: The host advertised to clients.
+        port: The port advertised to clients.
+        boot_ms: The wall clock time at which the broker started.
+        statistics: Traffic statistics.
+        grpc_address: The `host:port` advertised to gRPC clients; empty without a gRPC port.
+        activity: Recent consumer activity, for diagnostics.
+        quotas: Rate limits of topics and consumer groups.
+        guard: The authorizer; None if access control is off.
+        pid: The process ID shown to operators.
+        counters: Event counters shown in the runtime information.
+        shared_host: Returns the packed shared address while this replica holds it.
     """
 
     config: BrokerConfig
@@ -171,15 +90,28 @@ class Shared:
     shared_host: Callable[[], bytes] = bytes
 
     def require(self, command: Command, *needs: Need) -> None:
+        """Check permissions that the handler could determine only from the request's contents.
+
+        Raises:
+            PermissionDeniedError: The request's principal lacks one of the permissions.
+        """
         if self.guard is not None:
             self.guard.require(command, *needs)
 
     def may(self, command: Command, need: Need) -> bool:
+        """Return whether the request's principal has a permission."""
         return self.guard is None or self.guard.may(command, need)
 
     def visible(
         self, command: Command, names: Iterable[str], need: Callable[[str], Need]
     ) -> list[str]:
+        """Return the topic or consumer group names that the request's principal may see.
+
+        `need` maps a name to the permission required to see it.
+
+        Raises:
+            PermissionDeniedError: The principal may see none of the names.
+        """
         if self.may(command, SEE_ALL):
             return list(names)
         shown = [name for name in names if self.may(command, need(name))]
@@ -189,17 +121,21 @@ class Shared:
 
     @property
     def address(self) -> str:
+        """The `host:port` advertised to clients."""
         return join_address(self.host, self.port)
 
     @property
     def member(self) -> Member | None:
+        """This replica's entry in the Raft configuration; None if it is not a member."""
         return self.raft.configuration.member(self.config.replica_id)
 
     @property
     def follower_broker_id(self) -> int:
+        """The broker ID under which this replica registers while it is a follower."""
         member = self.member
         return self.config.follower_broker_id if member is None else member.number + 1
 
     def address_of(self, replica_id: str | None) -> str | None:
+        """Return the client address of a replica, or None if the replica is unknown."""
         member = self.raft.configuration.member(replica_id)
         return None if member is None else member.address

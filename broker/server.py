@@ -14,10 +14,9 @@ from broker.append.write_gate import leave_full_disk
 from broker.cluster.leadership import hand_over, prefer_leader
 from broker.cluster.peer_status import PeerQuestions
 from broker.cluster.raft_setup import make_raft, raise_level
-from broker.cluster.registration import Registrar
 from broker.cluster.shared_address import SharedAddress
 from broker.config import BrokerConfig
-from broker.context import Shared
+from broker.context import BrokerContext
 from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
 from broker.disk.snapshot_install import Installer
@@ -38,10 +37,9 @@ from broker.tasks import Tasks
 from broker.topics.catalog import Catalog
 from broker.wiring import (
     BrokerNotReadyError,
-    Parts,
+    Services,
     expire_clients,
     make_context,
-    make_processors,
     make_services,
     sample_statistics,
     watch_disk,
@@ -115,9 +113,10 @@ class Broker:
         self._engine_class = engine_class
         self._transport_class = transport_class
         self._tasks = Tasks(self._on_fatal)
-        self._parts: Parts | None = None
+        self._parts: Services | None = None
         self._dispatcher: Dispatcher | None = None
         self._grpc: GrpcListener | None = None
+        self._metrics = MetricsServer(tuple)  # replaced in `_connect` if metrics are enabled
         self._failure: BaseException | None = None
         self._failed = asyncio.Event()
         limits, timing = config.limits, config.timing
@@ -150,7 +149,8 @@ class Broker:
     @property
     def metrics_port(self) -> int:
         """The port bound for metrics; 0 without one."""
-        return self._require().metrics.port
+        self._require()
+        return self._metrics.port
 
     @property
     def address(self) -> str:
@@ -220,13 +220,13 @@ class Broker:
                 await self._grpc.start(config.listen_host, config.grpc_port)
                 self._server.grpc_port = self._grpc.port
             if config.metrics_port is not None:
-                await parts.metrics.start(config.listen_host, config.metrics_port, self.entrance)
+                await self._metrics.start(config.listen_host, config.metrics_port, self.entrance)
             await self._start_raft(parts)
         except BaseException as error:
             await self._stop_listening(0)
             await self._tasks.close()
             if self._parts is not None:
-                await self._parts.metrics.stop()
+                await self._metrics.stop()
                 await self._parts.client.close()
             self._maintenance.close()
             if stores is not None:
@@ -276,16 +276,17 @@ class Broker:
             self._parts.raft.crash()
             await self._end(self._parts, is_orderly=False)
 
-    async def _end(self, parts: Parts, *, is_orderly: bool) -> None:
+    async def _end(self, parts: Services, *, is_orderly: bool) -> None:
         parts.pulls.close()
-        parts.popping.close()
+        parts.pops.close()
+        parts.holds.close()
         parts.commits.close()
         parts.timers.close()
         parts.clients.close()
         await self._stop_listening(self.config.timing.drain_s if is_orderly else 0)
         await parts.raft.stop()
         await self._tasks.close()
-        await parts.metrics.stop()
+        await self._metrics.stop()
         await parts.client.close()
         await parts.installer.close()
         # A copy that is being made reads the state.
@@ -315,7 +316,7 @@ class Broker:
         parts = self._parts
         if parts is not None:
             parts.pulls.connection_lost(connection)
-            parts.popping.pops.connection_lost(connection)
+            parts.pops.connection_lost(connection)
             parts.clients.connection_lost(connection)
 
     # --- RaftListener -------------------------------------------------------------------------
@@ -338,7 +339,7 @@ class Broker:
 
     # --- inside -------------------------------------------------------------------------------
 
-    def _require(self) -> Parts:
+    def _require(self) -> Services:
         if self._parts is None:
             raise BrokerNotReadyError("the broker does not run")
         return self._parts
@@ -360,7 +361,7 @@ class Broker:
             boot_id=self._boot_id,
         )
 
-    def _assemble(self, stores: Stores) -> Parts:
+    def _assemble(self, stores: Stores) -> Services:
         config, clock = self.config, self._clock
         log, store = stores.log, stores.store
         machine = BrokerStateMachine(store, self._on_applied, digest_entries=config.digest_entries)
@@ -397,8 +398,8 @@ class Broker:
         )
 
     def _connect(
-        self, context: Shared, raft: RaftNode, stores: Stores, installer: Installer
-    ) -> Parts:
+        self, context: BrokerContext, raft: RaftNode, stores: Stores, installer: Installer
+    ) -> Services:
         config, own = self.config, self.config.access.credentials
         client = RemotingClient(
             on_connection_lost=self._on_client_connection_lost,
@@ -417,33 +418,34 @@ class Broker:
             apply_answered=raft.apply_answered,
         )
         forwarder = self._make_forwarder(context, raft, client, dispatcher)
+        shared = SharedAddress(config.shared_address, self._server, self._tasks)
+        context.shared_host = lambda: shared.held_packed
         services = make_services(
             context,
+            raft,
             stores,
-            client,
-            catalog,
-            commits,
+            installer,
+            client=client,
+            catalog=catalog,
+            commits=commits,
+            shared_address=shared,
             unique_keys=self._unique_keys,
             redirect=dispatcher.redirect,
         )
-        processors = make_processors(services)
-        dispatcher.connect(routes_of(processors, dispatcher.background), forwarder)
-        shared = SharedAddress(config.shared_address, self._server, self._tasks)
-        context.shared_host = lambda: shared.held_packed
-        registrar = Registrar(context, catalog, client, config.nameservers, shared)
-        popping = services.popping
+        dispatcher.connect(routes_of(services.handlers, dispatcher.background), forwarder)
         context.appender.is_awaited = lambda *queue: (
-            context.long_polls.has_waiting(*queue) or popping.pops.has_waiting(*queue)
+            context.long_polls.has_waiting(*queue) or services.pops.has_waiting(*queue)
         )
         listeners = (
             services.lock_clock,
             services.transactions,
             forwarder,
-            registrar,
+            services.registrar,
             shared,
             services.timers,
             services.clients,
-            *popping.listeners,
+            services.pops,
+            services.holds,
             self,
         )
         for listener in listeners:
@@ -456,30 +458,13 @@ class Broker:
                 handle=dispatcher.handle,
                 connection_lost=self.connection_lost,
             )
-        self._server.take_run = processors.send.short.take
+        self._server.take_run = services.sends.short.take
         stores.store.rows.on_replaced(self._on_replaced)
-        return Parts(
-            context=context,
-            raft=raft,
-            stores=stores,
-            installer=installer,
-            client=client,
-            catalog=catalog,
-            topics=services.topics,
-            commits=commits,
-            pulls=processors.pull,
-            popping=popping,
-            clients=services.clients,
-            registrar=registrar,
-            timers=services.timers,
-            transactions=services.transactions,
-            live=services.live,
-            metrics=self._metrics_server(context, client),
-        )
+        if config.metrics_port is not None:
+            self._metrics = self._metrics_server(context, client)
+        return services
 
-    def _metrics_server(self, context: Shared, client: RemotingClient) -> MetricsServer:
-        if self.config.metrics_port is None:
-            return MetricsServer(tuple)  # never started
+    def _metrics_server(self, context: BrokerContext, client: RemotingClient) -> MetricsServer:
         from broker.monitoring.metrics import BrokerMetrics  # Prometheus' library takes 3 MB
 
         metrics = BrokerMetrics(context)
@@ -500,11 +485,11 @@ class Broker:
             self._settings_changed(parts)
             parts.registrar.topics_changed()
             parts.pulls.state_replaced()
-            parts.popping.pops.topics_changed()
+            parts.pops.topics_changed()
 
     def _make_forwarder(
         self,
-        context: Shared,
+        context: BrokerContext,
         raft: RaftNode,
         client: RemotingClient,
         dispatcher: Dispatcher,
@@ -527,7 +512,7 @@ class Broker:
             ),
         )
 
-    async def _start_raft(self, parts: Parts) -> None:
+    async def _start_raft(self, parts: Services) -> None:
         try:
             await parts.raft.start()
         except OSError as error:
@@ -541,7 +526,7 @@ class Broker:
             return
         if effects.queues:
             parts.pulls.queues_grew(effects.queues)
-            parts.popping.pops.queues_grew(effects.queues)
+            parts.pops.queues_grew(effects.queues)
         if effects.checkpoint is not None:
             # Not from within an apply.
             asyncio.get_running_loop().call_soon(self._log_digest, *effects.checkpoint)
@@ -556,17 +541,17 @@ class Broker:
         if effects.topics:
             parts.registrar.topics_changed(effects.topics)
             parts.pulls.topics_changed()
-            parts.popping.pops.topics_changed()
+            parts.pops.topics_changed()
 
     @staticmethod
-    def _settings_changed(parts: Parts) -> None:
+    def _settings_changed(parts: Services) -> None:
         parts.context.config = parts.live.current()
         if parts.context.guard is not None:
             parts.context.guard.users_changed()
             parts.registrar.users_changed()
             # What waits was let in by what held before.
             parts.pulls.release()
-            parts.popping.pops.release()
+            parts.pops.release()
 
     def _log_digest(self, index: int, digest: bytes) -> None:
         """On the leader: lets every replica compare its state after that entry with this one's."""
@@ -580,7 +565,7 @@ class Broker:
         if self._parts is not None:
             self._parts.registrar.connection_lost(connection.address)
 
-    def _spawn_leadership(self, parts: Parts) -> None:
+    def _spawn_leadership(self, parts: Services) -> None:
         config, gate = self.config, parts.context.gate
         has_room = PeerQuestions(parts.client, parts.context.address_of).has_room
         leaving = leave_full_disk(
@@ -594,7 +579,7 @@ class Broker:
             )
             self._tasks.spawn(preferred, "prefer-leader")
 
-    def _spawn_housekeeping(self, parts: Parts) -> None:
+    def _spawn_housekeeping(self, parts: Services) -> None:
         self._tasks.spawn(watch_disk(parts.context, self._fs), "watch-disk")
         self._tasks.spawn(expire_clients(parts.clients), "expire-clients")
         self._tasks.spawn(sample_statistics(parts.context), "statistics")

@@ -1,17 +1,11 @@
-"""Makes the parts of a broker that serve requests: what they share, and one processor a family.
-
-What a broker looks at now and then, each for ever.
-
-What a running broker consists of, and what it says while it does not run.
-"""
+"""Construction of a broker's context, services and handlers, and its periodic tasks."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
 
 from broker.access.authorizer import guard_of
 from broker.admin.replicas import ReplicaProcessor
@@ -29,8 +23,9 @@ from broker.clients.queue_locks import LockProcessor
 from broker.clients.remote_consumers import OtherReplicas
 from broker.clients.remote_producers import ProducersElsewhere
 from broker.cluster.registration import Registrar
+from broker.cluster.shared_address import SharedAddress
 from broker.config import BrokerConfig
-from broker.context import BrokerContext, Shared
+from broker.context import BrokerContext
 from broker.delays.admission import Delays
 from broker.delays.delivery import TimerDelivery
 from broker.delays.recall import RecallProcessor
@@ -40,17 +35,21 @@ from broker.disk.stores import Stores
 from broker.monitoring.consume_stats import StatisticsProcessor
 from broker.monitoring.consumer_status import StandingProcessor
 from broker.monitoring.inspection import InspectionProcessor
-from broker.monitoring.metrics_server import MetricsServer
 from broker.monitoring.pending_messages import WaitingProcessor
 from broker.monitoring.runtime_info import InfoProcessor
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.offsets.handlers import OffsetProcessor
 from broker.offsets.resets import ResetProcessor
-from broker.pop.wiring import Popping, make_popping
+from broker.pop.acks import PopAckProcessor, PopBurials
+from broker.pop.dead_letters import PopDeadLetters
+from broker.pop.handler import PopProcessor
+from broker.pop.leases import PopHolds
+from broker.pop.pending_acks import PopAcks, UnderWay
 from broker.pull.handler import PullProcessor
 from broker.pull.queries import QueryProcessor
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.live_settings import LiveSettings
+from broker.replicated.offset_resets import PendingResets
 from broker.replicated.queue_locks import LockClock
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.long_polls import LongPolls
@@ -79,26 +78,34 @@ from store.log.commit_log import CommitLog
 from store.state.state_store import StateStore
 
 
-@dataclass(slots=True)
-class Parts:
-    """What exists while the broker runs."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Services:
+    """The services and handlers of a running broker.
 
-    context: Shared
+    `handlers` holds all request handlers. A handler also has a field of its own if the server or
+    the gRPC service calls it directly.
+    """
+
+    context: BrokerContext
     raft: RaftNode
     stores: Stores
     installer: Installer
     client: RemotingClient
     catalog: Catalog
+    live: LiveSettings
     topics: TopicChanges
     commits: OffsetCommits
-    pulls: PullProcessor
-    popping: Popping
-    clients: ClientProcessor
-    registrar: Registrar
+    intake: MessageIntake
     timers: TimerDelivery
     transactions: TransactionService
-    live: LiveSettings
-    metrics: MetricsServer
+    lock_clock: LockClock
+    registrar: Registrar
+    clients: ClientProcessor
+    sends: SendProcessor
+    pulls: PullProcessor
+    pops: PopProcessor
+    holds: PopHolds
+    handlers: tuple[object, ...]
 
     @property
     def log(self) -> CommitLog:
@@ -135,42 +142,6 @@ def pack_store_host(host: str, port: int) -> bytes:
 REQUEST_BYTES_MAX = 6 * 1024 * 1024
 
 
-@dataclass(frozen=True, slots=True)
-class Services:
-    """What several processors use; the processors among them are used by others, too."""
-
-    context: Shared
-    client: RemotingClient
-    catalog: Catalog
-    live: LiveSettings
-    commits: OffsetCommits
-    reader: MessageReader
-    intake: MessageIntake
-    delays: Delays
-    timers: TimerDelivery
-    transactions: TransactionService
-    lock_clock: LockClock
-    clients: ClientProcessor
-    producers: ProducersElsewhere
-    topics: TopicChanges
-    resets: ResetProcessor
-    popping: Popping
-    store_host: bytes
-    redirect: Callable[[Connection, Command], None]
-
-
-@dataclass(frozen=True, slots=True)
-class Processors:
-    """One of each family; most are known by their routes alone."""
-
-    send: SendProcessor
-    pull: PullProcessor
-    others: tuple[object, ...]
-
-    def __iter__(self) -> Iterator[object]:
-        return iter((self.send, self.pull, *self.others))
-
-
 def make_context(
     config: BrokerConfig,
     clock: Clock,
@@ -181,7 +152,7 @@ def make_context(
     on_fatal: Callable[[BaseException], None],
     port: int,
     disk_free_bytes: int,
-) -> Shared:
+) -> BrokerContext:
     """Returns what every part of a broker knows.
 
     Args:
@@ -212,7 +183,7 @@ def make_context(
     group_clock = GroupClock(stores.store, clock, partial(newest_stamp, stores.log))
     raft.add_listener(group_clock)  # before those who read it
     message_ids = MessageIds(stores.store, MessageReader(stores.store, stores.log))
-    shared: Shared = Shared(
+    context: BrokerContext = BrokerContext(
         config=config,
         clock=clock,
         group_clock=group_clock,
@@ -225,7 +196,7 @@ def make_context(
         gate=gate,
         clients=ClientRegistry(
             expiry_ms=int(timing.client_expiry_s * 1000),
-            groups_max=lambda: shared.config.limits.groups_max,
+            groups_max=lambda: context.config.limits.groups_max,
             members_max=limits.members_max,
         ),
         long_polls=LongPolls(
@@ -240,29 +211,25 @@ def make_context(
         statistics=Statistics(clock.monotonic(), clock.wall_ms()),
         guard=guard_of(config.access, stores.store.rows, clock),
     )
-    return shared
+    return context
 
 
 def make_services(
-    context: Shared,
+    context: BrokerContext,
+    raft: RaftNode,
     stores: Stores,
+    installer: Installer,
+    *,
     client: RemotingClient,
     catalog: Catalog,
     commits: OffsetCommits,
-    *,
+    shared_address: SharedAddress,
     unique_keys: UniqueKeyGenerator,
     redirect: Callable[[Connection, Command], None],
 ) -> Services:
-    """Returns the services of a broker; its settings are those of the group from here on.
+    """Build the services and handlers, and apply the replicated settings to `context.config`.
 
-    Args:
-        context: What every part knows.
-        stores: Log and state.
-        client: Speaks with other replicas and nameservers.
-        catalog: Topics and groups.
-        commits: Gathers consumer offsets.
-        unique_keys: Ids for messages that come without one.
-        redirect: Takes a request that had no effect because this replica stopped leading.
+    `redirect` receives requests that had no effect because this replica lost leadership.
     """
     config, store = context.config, stores.store
     live = LiveSettings(config, store.rows)
@@ -275,98 +242,119 @@ def make_services(
     resets = ResetProcessor(context, catalog, reader, commits)
     clients = ClientProcessor(context, catalog)
     producers = ProducersElsewhere(context, clients, client)
-    return Services(
-        context=context,
-        client=client,
-        catalog=catalog,
-        live=live,
-        commits=commits,
-        reader=reader,
-        intake=intake,
-        delays=Delays(config.timers, store, context.clock, broker_name=config.broker_name),
-        timers=TimerDelivery(
-            store,
-            context.raft,
-            context.appender,
-            context.clock,
-            gate=context.gate,
-            on_fatal=context.on_fatal,
-        ),
-        transactions=TransactionService(context, catalog, intake, producers, store_host=store_host),
-        lock_clock=LockClock(store.rows, context.clock),
-        clients=clients,
-        producers=producers,
-        topics=TopicChanges(context, client),
-        resets=resets,
-        popping=make_popping(
-            context, catalog, reader, resets.pending, store_host=store_host, redirect=redirect
-        ),
+    delays = Delays(config.timers, store, context.clock, broker_name=config.broker_name)
+    timers = TimerDelivery(
+        store, raft, context.appender, context.clock, gate=context.gate, on_fatal=context.on_fatal
+    )
+    transactions = TransactionService(context, catalog, intake, producers, store_host=store_host)
+    lock_clock = LockClock(store.rows, context.clock)
+    topics = TopicChanges(context, client)
+    pops, pop_acks, holds, pop_dead_letters = _make_pop_handlers(
+        context, catalog, reader, resets.pending, store_host=store_host, redirect=redirect
+    )
+    offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
+    others = OtherReplicas(context, client)
+    sends = SendProcessor(
+        context,
+        catalog,
+        intake,
+        delays,
+        transactions,
+        lock_clock,
         store_host=store_host,
         redirect=redirect,
     )
+    pulls = PullProcessor(context, catalog, offsets.commit_from_pull, resets.pending)
+    handlers = (
+        sends,
+        pulls,
+        SendBackProcessor(
+            context, catalog, reader, delays, store_host=store_host, redirect=redirect
+        ),
+        RecallProcessor(context, timers),
+        ReplyProcessor(context, producers),
+        producers,
+        offsets,
+        clients,
+        TopicProcessor(context, reader, topics),
+        GroupProcessor(context),
+        QueryProcessor(context, reader),
+        InfoProcessor(context),
+        ReplicaProcessor(context),
+        LockProcessor(context, lock_clock),
+        TransactionProcessor(context, transactions),
+        resets,
+        AssignmentProcessor(context, catalog, client, clients.shares_changed),
+        StatisticsProcessor(context, reader),
+        InspectionProcessor(context, reader),
+        StandingProcessor(context, reader),
+        WaitingProcessor(context),
+        RelayProcessor(context, reader, clients, others),
+        ConnectionLists(context, others),
+        SettingsProcessor(context, live),
+        AccessProcessor(context),
+        pops,
+        pop_acks,
+        holds,
+        pop_dead_letters,
+    )
+    return Services(
+        context=context,
+        raft=raft,
+        stores=stores,
+        installer=installer,
+        client=client,
+        catalog=catalog,
+        live=live,
+        topics=topics,
+        commits=commits,
+        intake=intake,
+        timers=timers,
+        transactions=transactions,
+        lock_clock=lock_clock,
+        registrar=Registrar(context, catalog, client, config.nameservers, shared_address),
+        clients=clients,
+        sends=sends,
+        pulls=pulls,
+        pops=pops,
+        holds=holds,
+        handlers=handlers,
+    )
 
 
-def make_processors(services: Services) -> Processors:
-    """Returns one processor of each family."""
-    s = services
-    context, catalog, reader = s.context, s.catalog, s.reader
-    offsets = OffsetProcessor(
-        context, catalog, s.commits, reader, s.resets.pending, redirect=s.redirect
+def _make_pop_handlers(
+    context: BrokerContext,
+    catalog: Catalog,
+    reader: MessageReader,
+    resets: PendingResets,
+    *,
+    store_host: bytes,
+    redirect: Callable[[Connection, Command], None],
+) -> tuple[PopProcessor, PopAckProcessor, PopHolds, PopBurials]:
+    under_way = UnderWay(context.raft, context.log)
+    acks = PopAcks(context.raft, context.gate, under_way)
+    pops = PopProcessor(context, catalog, reader, resets, redirect=redirect)
+    dead_letters = pops.dead_letters = PopDeadLetters(
+        context, catalog, under_way, store_host=store_host, on_buried=pops.visibility_changed
     )
-    others = OtherReplicas(context, s.client)
-    return Processors(
-        send=SendProcessor(
-            context,
-            catalog,
-            s.intake,
-            s.delays,
-            s.transactions,
-            s.lock_clock,
-            store_host=s.store_host,
-            redirect=s.redirect,
-        ),
-        pull=PullProcessor(context, catalog, offsets.commit_from_pull, s.resets.pending),
-        others=(
-            SendBackProcessor(
-                context, catalog, reader, s.delays, store_host=s.store_host, redirect=s.redirect
-            ),
-            RecallProcessor(context, s.timers),
-            ReplyProcessor(context, s.producers),
-            s.producers,
-            offsets,
-            s.clients,
-            TopicProcessor(context, reader, s.topics),
-            GroupProcessor(context),
-            QueryProcessor(context, reader),
-            InfoProcessor(context),
-            ReplicaProcessor(context),
-            LockProcessor(context, s.lock_clock),
-            TransactionProcessor(context, s.transactions),
-            s.resets,
-            AssignmentProcessor(context, catalog, s.client, s.clients.shares_changed),
-            StatisticsProcessor(context, reader),
-            InspectionProcessor(context, reader),
-            StandingProcessor(context, reader),
-            WaitingProcessor(context),
-            RelayProcessor(context, reader, s.clients, others),
-            ConnectionLists(context, others),
-            SettingsProcessor(context, s.live),
-            AccessProcessor(context),
-            *s.popping.processors,
-        ),
+    processor = PopAckProcessor(
+        context,
+        acks,
+        dead_letters,
+        under_way,
+        on_acknowledged=pops.acknowledged,
+        on_visibility=pops.visibility_changed,
+        redirect=redirect,
     )
+    holds = PopHolds(context, on_visibility=pops.visibility_changed, redirect=redirect)
+    burials = PopBurials(context, dead_letters, redirect=redirect)
+    return pops, processor, holds, burials
 
 
 EXPIRY_SWEEP_S = 10.0
 
 
-class HousekeepingContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    statistics: Statistics
-
-
-async def watch_disk(context: HousekeepingContext, fs: FileSystem) -> None:
+async def watch_disk(context: BrokerContext, fs: FileSystem) -> None:
     """Lets the gate know how much space is free.
 
     Raises:
@@ -389,7 +377,7 @@ async def expire_clients(clients: ClientProcessor) -> None:
         clients.expire()
 
 
-async def sample_statistics(context: HousekeepingContext) -> None:
+async def sample_statistics(context: BrokerContext) -> None:
     """Has the statistics take note of the totals."""
     while True:
         await asyncio.sleep(SAMPLE_S)

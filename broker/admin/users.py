@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
-from broker.access.authorizer import Guard, asker_of
+from broker.access.authorizer import asker_of
 from broker.access.permissions import CREATE, DELETE, GET, UPDATE, checks, of_user, on_user
 from broker.access.users import (
     USERS_MAX,
@@ -53,12 +53,6 @@ _LOOK_S: Final = 0.05
 _SUPER, _NORMAL, _ENABLED, _DISABLED = "Super", "Normal", "enable", "disable"
 
 
-class AccessContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    guard: Guard | None
-
-
 class UserNotFoundError(NotFoundError):
     """There is no such user."""
 
@@ -68,7 +62,7 @@ class UserNotFoundError(NotFoundError):
 class AccessProcessor:
     """Shows and changes users and what they may do."""
 
-    def __init__(self, context: AccessContext) -> None:
+    def __init__(self, context: BrokerContext) -> None:
         """Takes what it needs."""
         self._context = context
         self._guard = context.guard

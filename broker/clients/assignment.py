@@ -15,14 +15,13 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from broker.access.permissions import ASSIGNMENT_IN_BODY, MODE_IN_BODY
 from broker.context import BrokerContext
 from broker.handler_registry import Place, answers
 from broker.replicated.commands import encode_entry
 from broker.replicated.request_modes import MODES, PULL, ModeRow, SetRequestMode, request_mode
-from broker.runtime.client_registry import ClientRegistry
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.remote_topics import topic_route
 from dledger.allocation import strategy
@@ -55,18 +54,12 @@ ROUTE_VALID_S: Final = 5.0
 _CLIENT_ID_LENGTH_MAX: Final = 512
 
 
-class AssignmentContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-
-
 class AssignmentProcessor:
     """Shares queues out among the members of groups."""
 
     def __init__(
         self,
-        context: AssignmentContext,
+        context: BrokerContext,
         catalog: Catalog,
         client: RemotingClient,
         on_mode_set: Callable[[str], None],

@@ -7,14 +7,13 @@ replica does it: clients send their heartbeats to all of them, or it asks the on
 from __future__ import annotations
 
 import asyncio
-from typing import Protocol
 
 from broker.access.permissions import SEE, SUB, checks, of_topic, on_group, on_topic
 from broker.clients.heartbeats import ClientProcessor, ConsumerNotOnlineError
 from broker.clients.remote_consumers import OtherReplicas
 from broker.context import BrokerContext
 from broker.handler_registry import Place, answers
-from broker.runtime.client_registry import ClientRegistry, latest
+from broker.runtime.client_registry import latest
 from broker.runtime.message_reader import MessageReader, real_topic
 from dledger.codes import RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
@@ -46,12 +45,6 @@ CLIENTS_ASKED_MAX = 1000
 VERSION_MIN = 62
 
 
-class RelaysContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-
-
 class ClientOfflineError(RequestError):
     """The client is not connected to this replica, or cannot be asked."""
 
@@ -68,7 +61,7 @@ class RelayProcessor:
 
     def __init__(
         self,
-        context: RelaysContext,
+        context: BrokerContext,
         reader: MessageReader,
         clients: ClientProcessor,
         others: OtherReplicas,

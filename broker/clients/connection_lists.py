@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from broker.access.permissions import GET, SEE, on_cluster, on_group
 from broker.clients.heartbeats import ConsumerNotOnlineError, NobodyOnlineError, connections_of
 from broker.clients.remote_consumers import OtherReplicas
 from broker.context import BrokerContext
 from broker.handler_registry import Place, answers
-from broker.runtime.client_registry import ClientRegistry
 from dledger.codes import RequestCode as Code
 from dledger.remoting.bodies import (
     ConnectionList,
@@ -24,16 +21,10 @@ from dledger.remoting.server import Connection
 OTHERS_S = 1.0
 
 
-class ListsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-
-
 class ConnectionLists:
     """Lists the members of a group, wherever in this broker group they are connected."""
 
-    def __init__(self, context: ListsContext, others: OtherReplicas) -> None:
+    def __init__(self, context: BrokerContext, others: OtherReplicas) -> None:
         self._context = context
         self._others = others
 

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Protocol
 
 from broker import names
-from broker.access.authorizer import Guard
 from broker.access.permissions import (
     ANYBODY,
     CONSUMERS_IN_BODY,
@@ -30,7 +28,6 @@ from broker.runtime.client_registry import (
     REFUSE,
     WARN,
     ClientIdentity,
-    ClientRegistry,
     SubscriptionDiffersError,
     latest,
 )
@@ -82,13 +79,6 @@ _NOBODY = "nobody"
 _JAVA_GIVES_UP = 439
 
 
-class ClientsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    guard: Guard | None
-
-
 class NobodyOnlineError(RequestError):
     """No member of the group is connected."""
 
@@ -104,7 +94,7 @@ class ConsumerNotOnlineError(RequestError):
 class ClientProcessor:
     """Keeps the registry of clients up to date and tells members about changes."""
 
-    def __init__(self, context: ClientsContext, catalog: Catalog) -> None:
+    def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
         self._context = context
         self._catalog = catalog
         self._connections: dict[int, Connection] = {}

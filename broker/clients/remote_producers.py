@@ -7,9 +7,6 @@ it asks of the other replicas, and whoever holds the connection passes that on.
 
 from __future__ import annotations
 
-from typing import Protocol
-
-from broker.access.authorizer import Guard
 from broker.access.permissions import SERVERS
 from broker.clients.heartbeats import ClientProcessor
 from broker.context import BrokerContext
@@ -28,17 +25,11 @@ _OWN_FIELDS = "dl"  # what is ours in the request is not for the client
 _NOT_THERE = (ResponseCode.QUERY_NOT_FOUND, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
 
 
-class ElsewhereContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    guard: Guard | None
-
-
 class ProducersElsewhere:
     """Reaches producers wherever in the group they are connected."""
 
     def __init__(
-        self, context: ElsewhereContext, clients: ClientProcessor, remoting: RemotingClient
+        self, context: BrokerContext, clients: ClientProcessor, remoting: RemotingClient
     ) -> None:
         self._context = context
         self._clients = clients

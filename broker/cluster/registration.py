@@ -28,13 +28,10 @@ import logging
 import zlib
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
 
-from broker.access.authorizer import Guard
 from broker.access.users import read_rules, read_users
 from broker.cluster.shared_address import SharedAddress
 from broker.context import BrokerContext
-from broker.runtime.statistics import Counters
 from broker.topics.catalog import Catalog
 from dledger.access.user_sync import SharedUser, encode_users
 from dledger.codes import RequestCode, ResponseCode
@@ -109,13 +106,6 @@ FULL_BYTES_PER_S = 4_000_000
 LEADER_ID = 0
 
 
-class RegistrationContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    guard: Guard | None
-    counters: Counters
-
-
 class _Target:
     """One nameserver."""
 
@@ -138,7 +128,7 @@ class Registrar:
 
     def __init__(
         self,
-        context: RegistrationContext,
+        context: BrokerContext,
         catalog: Catalog,
         client: RemotingClient,
         nameservers: Sequence[str],

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from broker.context import BrokerContext
 from broker.disk.maintenance_thread import Maintenance
@@ -25,8 +25,6 @@ from broker.disk.segment_age import DatedSegment, SegmentAges
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores
 from broker.replicated import commands
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.statistics import Counters
 from broker.transactions.retention import keep_open_halves
 from dledger.errors import DiskFailureError, DiskFullError, DLedgerError
 from store.filesystem import FileSystem
@@ -38,17 +36,10 @@ COUNTED_MAX: Final = 10_000  # topics and groups that are counted apart
 _NAMED_MAX: Final = 20  # in one go, in the log
 
 
-class UnreadContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    counters: Counters
-
-
 class UnreadWatch:
     """Takes note of what goes unread from some queues. One for each time that old messages go."""
 
-    def __init__(self, context: UnreadContext) -> None:
+    def __init__(self, context: BrokerContext) -> None:
         self._context = context
         self._offsets: dict[tuple[int, int], list[tuple[str, int]]] = {}
         self._lost: Counter[tuple[str, str]] = Counter()
@@ -248,7 +239,7 @@ class Retention:
 
     def __init__(
         self,
-        context: UnreadContext,
+        context: BrokerContext,
         stores: Stores,
         snapshotter: Snapshotter,
         maintenance: Maintenance,

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, cast
 
 from broker import names
+from broker.context import BrokerContext
 from broker.filters.tags import SQL, TAG
 from broker.grpc.authorization import MEMBERSHIP, as_request
 from broker.grpc.encoding import encode_message, milliseconds, set_time
@@ -26,7 +27,7 @@ from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.statuses import CallRefusedError
 from broker.pop.handler import COUNT_MAX, INVISIBLE_MAX_MS, PopProcessor
 from broker.pop.request_state import ANY_QUEUE
-from broker.pull.latest_offset import LatestContext, came_ms
+from broker.pull.latest_offset import came_ms
 from broker.replicated.pop_leases import HeldRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row, runs_by_time, valid_cursor
 from dledger.codes import EXT_OUTCOME, OUTCOME_UNKNOWN, RequestCode, ResponseCode
@@ -62,7 +63,7 @@ class Receiving:
     """Gives messages out."""
 
     def __init__(
-        self, context: LatestContext, pops: PopProcessor, renewal: Renewal, routes: Routes
+        self, context: BrokerContext, pops: PopProcessor, renewal: Renewal, routes: Routes
     ) -> None:
         """Prepares the family.
 
@@ -228,7 +229,7 @@ class _Reception:
     def __init__(
         self,
         call: ServiceCall,
-        context: LatestContext,
+        context: BrokerContext,
         pops: PopProcessor,
         renewal: Renewal,
         *,

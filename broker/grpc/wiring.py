@@ -47,7 +47,7 @@ def make_service(
     message_ids = context.appender.message_ids
     if message_ids is None:
         raise InvariantError("the appender does not know messages by their ids")
-    renewal = Renewal(context, services.popping.holds, services.client)
+    renewal = Renewal(context, services.holds, services.client)
 
     def lost(client: GrpcClient) -> None:
         connection_lost(cast("Connection", client))
@@ -61,7 +61,7 @@ def make_service(
         routes,
         membership,
         Sending(context, LoneSends(context, services.intake, message_ids), groups),
-        Receiving(context, services.popping.pops, renewal, routes),
+        Receiving(context, services.pops, renewal, routes),
         Acknowledging(context, renewal),
         Offsets(context),
     )

@@ -6,12 +6,11 @@ How many messages a consumer group was given and has not acknowledged.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from broker.context import BrokerContext
 from broker.replicated.pop_table import QueueRow, queue_key, valid_cursor
 from broker.runtime.message_reader import MessageReader
-from broker.runtime.statistics import Statistics
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
@@ -128,14 +127,8 @@ def unread(
     return position, max(0, offset_max - position)
 
 
-class InHandContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    statistics: Statistics
-
-
 def in_hand(
-    context: InHandContext, group: str, first: Waiting, popped: Mapping[bytes, QueueRow]
+    context: BrokerContext, group: str, first: Waiting, popped: Mapping[bytes, QueueRow]
 ) -> int:
     """Returns how many messages of a queue members were given, from the first that waits on.
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Protocol
 
 from broker import names
 from broker.access.permissions import GET, SEE, USE, checks, of_topic, on_cluster, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import Place, answers
 from broker.monitoring.backlogs import unread
-from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.message_reader import MessageReader
-from broker.runtime.statistics import Flow, Meter, Rate, Statistics
+from broker.runtime.statistics import Flow, Meter, Rate
 from dledger.codes import RequestCode as Code
 from dledger.errors import RequestError
 from dledger.model import MessageQueue, TopicConfig
@@ -32,13 +30,6 @@ from dledger.remoting.server import Connection
 GROUP_TOPICS_MAX = 10_000
 
 
-class ConsumptionContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    statistics: Statistics
-
-
 class StatisticNotFoundError(RequestError):
     """Nothing was counted under this name and key."""
 
@@ -46,7 +37,7 @@ class StatisticNotFoundError(RequestError):
 class StatisticsProcessor:
     """Says how much passes through and how far consumers are behind."""
 
-    def __init__(self, context: ConsumptionContext, reader: MessageReader) -> None:
+    def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
         self._context = context
         self._reader = reader
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
@@ -30,10 +30,9 @@ from broker.replicated.pop_table import (
     unpack_bits,
     valid_cursor,
 )
-from broker.runtime.client_registry import ClientRegistry, latest
-from broker.runtime.consumer_activity import Activity, QueueOf
+from broker.runtime.client_registry import latest
+from broker.runtime.consumer_activity import QueueOf
 from broker.runtime.message_reader import MessageReader
-from broker.runtime.statistics import Statistics
 from dledger.access.policies import Kind, Need
 from dledger.codes import REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
@@ -61,18 +60,10 @@ _RETRY: Final = RETRY_PREFIX.encode()
 STEP_S: Final = 0.002  # between two turns of the event loop
 
 
-class StandingsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    statistics: Statistics
-    activity: Activity
-
-
 class StandingProcessor:
     """Says how far consumer groups are, and who has what of their messages."""
 
-    def __init__(self, context: StandingsContext, reader: MessageReader) -> None:
+    def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
         self._context = context
         self._reader = reader
         self._backlogs = Backlogs(context.store, reader, context.clients.has_left)

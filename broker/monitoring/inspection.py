@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from broker.access.permissions import (
     GET,
     SEE,
@@ -20,7 +18,7 @@ from broker.clients.heartbeats import connections_of
 from broker.context import BrokerContext
 from broker.filters.tags import subscription_codes
 from broker.handler_registry import Place, answers
-from broker.runtime.client_registry import ClientRegistry, GuardCounts
+from broker.runtime.client_registry import GuardCounts
 from broker.runtime.message_reader import MessageReader, real_topic
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError, NotFoundError, TopicNotFoundError
@@ -54,16 +52,10 @@ from dledger.remoting.server import Connection
 UNITS_MAX = 1000
 
 
-class InspectionContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-
-
 class InspectionProcessor:
     """Shows queues, offsets and members. Any replica answers from what it has applied."""
 
-    def __init__(self, context: InspectionContext, reader: MessageReader) -> None:
+    def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
         self._context = context
         self._reader = reader
 

@@ -17,7 +17,7 @@ import math
 import resource
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 from prometheus_client import generate_latest
 from prometheus_client.core import (
@@ -33,10 +33,7 @@ from broker import names
 from broker.context import BrokerContext
 from broker.monitoring.backlogs import Backlog, Backlogs, in_hand
 from broker.replicated.pop_table import queue_rows
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.long_polls import LongPolls
 from broker.runtime.message_reader import MessageReader
-from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import TIME_CLASSES_S, Counters, Flow, Statistics, Times
 from dledger.model import Role
 from dledger.tls.config import TlsSection
@@ -187,20 +184,10 @@ Item = TypeVar("Item")
 Family = Metric
 
 
-class MetricsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    long_polls: LongPolls
-    statistics: Statistics
-    quotas: Quotas
-    counters: Counters
-
-
 class BrokerMetrics(Collector):
     """The metrics of one replica."""
 
-    def __init__(self, context: MetricsContext) -> None:
+    def __init__(self, context: BrokerContext) -> None:
         self._context = context
         self._backlogs = Backlogs(
             context.store, MessageReader(context.store, context.log), context.clients.has_left

@@ -12,17 +12,14 @@ import shutil
 from bisect import bisect_left
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Final, Protocol
+from typing import Final
 
 from broker.access.permissions import GET, on_cluster
 from broker.context import BrokerContext
 from broker.handler_registry import Place, answers
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.long_polls import LongPolls
-from broker.runtime.quotas import Quotas
-from broker.runtime.statistics import TIME_CLASSES_S, Counters, Meter, Statistics, Times
+from broker.runtime.statistics import TIME_CLASSES_S, Meter, Times
 from dledger.codes import PROTOCOL_VERSION
 from dledger.codes import RequestCode as Code
 from dledger.model import Role
@@ -56,13 +53,7 @@ _NOTHING_LIKE_IT: Mapping[str, int] = MappingProxyType(
 )
 
 
-class RocketmqStatusContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    statistics: Statistics
-
-
-def status_for_tools(context: RocketmqStatusContext) -> dict[str, object]:
+def status_for_tools(context: BrokerContext) -> dict[str, object]:
     """Returns the values by the names that the tools use."""
     log, statistics = context.log, context.statistics
     total_bytes, used_bytes, free_bytes = _disk(context)
@@ -117,7 +108,7 @@ def longest_ms(times: Times) -> int:
     return int(max(reached, default=0) * 1000)
 
 
-def _disk(context: RocketmqStatusContext) -> tuple[int, int, int]:
+def _disk(context: BrokerContext) -> tuple[int, int, int]:
     """Returns the size of the data's disk, and how much of it is used and free, in bytes."""
     try:
         return shutil.disk_usage(context.config.data_directory)
@@ -126,7 +117,7 @@ def _disk(context: RocketmqStatusContext) -> tuple[int, int, int]:
         return used + free, used, free
 
 
-def _earliest_ms(context: RocketmqStatusContext) -> int:
+def _earliest_ms(context: BrokerContext) -> int:
     """Returns when the first message in the log was stored; -1 if none is near its beginning."""
     log = context.log
     for entry in log.read_entries(log.first_index, _ENTRIES_LOOKED_AT, 1024 * 1024):
@@ -139,20 +130,10 @@ def _earliest_ms(context: RocketmqStatusContext) -> int:
 _WINDOWS_S = (10, 60, 600)
 
 
-class RuntimeInfoContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    long_polls: LongPolls
-    statistics: Statistics
-    quotas: Quotas
-    counters: Counters
-
-
 class InfoProcessor:
     """Describes this replica. Any replica answers for itself."""
 
-    def __init__(self, context: RuntimeInfoContext) -> None:
+    def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
     @answers(Code.GET_BROKER_RUNTIME_INFO, at=Place.HERE, needs=[on_cluster(GET)])

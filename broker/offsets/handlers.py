@@ -7,7 +7,6 @@ What a client asks here decides where it begins to read, so the answers that may
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
 
 from broker.access.permissions import SEE, SUB, USE, on_group, on_topic
 from broker.context import BrokerContext
@@ -16,8 +15,7 @@ from broker.offsets.commit_batcher import OffsetCommits
 from broker.pull.latest_offset import came_ms, end_at
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.topic_generations import first_offset
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.consumer_activity import Activity, QueueOf
+from broker.runtime.consumer_activity import QueueOf
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog, definite_failure
 from dledger.codes import EXT_KEPT, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
@@ -43,19 +41,12 @@ from dledger.remoting.headers import (
 from dledger.remoting.server import Connection
 
 
-class OffsetsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    activity: Activity
-
-
 class OffsetProcessor:
     """Answers questions for offsets and takes consumer offsets."""
 
     def __init__(
         self,
-        context: OffsetsContext,
+        context: BrokerContext,
         catalog: Catalog,
         commits: OffsetCommits,
         reader: MessageReader,

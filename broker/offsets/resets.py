@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from typing import Protocol
 
 from broker.access.permissions import MAKE, SEE, USE, on_group, on_topic
 from broker.context import BrokerContext
@@ -12,7 +11,6 @@ from broker.offsets.commit_batcher import OffsetCommits
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import Key, PendingResets, ResetOffsets, ResetsFollowed
 from broker.runtime.bulk_changes import change_in_turn
-from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
 from dledger.codes import RequestCode as Code
@@ -34,18 +32,12 @@ logger = logging.getLogger(__name__)
 LATEST = -1
 
 
-class ResetsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-
-
 class ResetProcessor:
     """Moves consumer groups."""
 
     def __init__(
         self,
-        context: ResetsContext,
+        context: BrokerContext,
         catalog: Catalog,
         reader: MessageReader,
         commits: OffsetCommits,

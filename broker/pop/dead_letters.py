@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Protocol
 
 import msgspec
 
 from broker import names
-from broker.append.appender import Appender
 from broker.context import FATAL_ERRORS, BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
@@ -35,18 +33,12 @@ UNDER_WAY_MAX = 4096
 PUT_OFF_MS = 10_000
 
 
-class DeadLettersContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    appender: Appender
-
-
 class PopDeadLetters:
     """Buries messages. Loop only."""
 
     def __init__(
         self,
-        context: DeadLettersContext,
+        context: BrokerContext,
         catalog: Catalog,
         kept: UnderWay,
         *,

@@ -17,27 +17,20 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from broker.access.permissions import SUB, on_group, on_topic
-from broker.context import FATAL_ERRORS
+from broker.context import FATAL_ERRORS, BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import Place, answers, settle
 from broker.messages.dead_letters import deliveries_max
 from broker.messages.priorities import has_priorities, priority_counts
 from broker.pop.dead_letters import PopDeadLetters
-from broker.pop.request_state import (
-    ANY_QUEUE,
-    Look,
-    PopRequest,
-    TakingContext,
-    is_worth,
-    note_taker,
-)
+from broker.pop.request_state import ANY_QUEUE, Look, PopRequest, is_worth, note_taker
 from broker.pop.selection import Choice, QueueView, Test, Wish
-from broker.pull.admission import ReadingContext, check_group, count_fetched, readable_topic
-from broker.pull.latest_offset import LatestContext, came_ms, end_at
+from broker.pull.admission import check_group, count_fetched, readable_topic
+from broker.pull.latest_offset import came_ms, end_at
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, PopMessages, Popped
@@ -138,16 +131,12 @@ _FORWARDED_SHARE: Final = 0.6
 LOOK_MAX_MS: Final = 1000
 
 
-class PopContext(LatestContext, ReadingContext, TakingContext, Protocol):
-    """What is used here of the broker."""
-
-
 class PopProcessor:
     """Answers pops now or when there is something to answer. Satisfies `RaftListener`."""
 
     def __init__(
         self,
-        context: PopContext,
+        context: BrokerContext,
         catalog: Catalog,
         reader: MessageReader,
         resets: PendingResets,

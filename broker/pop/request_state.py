@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, Protocol
+from typing import Final
 
 from broker.context import BrokerContext
 from broker.pop.selection import Choice, Wish
 from broker.replicated.pop_table import RunKey
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.consumer_activity import Activity, QueueOf
+from broker.runtime.consumer_activity import QueueOf
 from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
@@ -17,13 +16,6 @@ from dledger.remoting.server import Connection
 ANY_QUEUE: Final = -1
 # A part that only skips messages is worth an entry of its own from so many on.
 SKIPPED_WORTH: Final = 512
-
-
-class TakingContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    activity: Activity
 
 
 class PopRequest:
@@ -88,7 +80,7 @@ def is_worth(choice: Choice) -> bool:
 
 
 def note_taker(
-    context: TakingContext, request: PopRequest, found: Iterable[tuple[int, Choice]], pop_ms: int
+    context: BrokerContext, request: PopRequest, found: Iterable[tuple[int, Choice]], pop_ms: int
 ) -> None:
     """Notes who was given messages, for people who look for them."""
     group, connection = request.wish.group, request.connection

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from broker.context import BrokerContext
-from broker.runtime.quotas import Quotas
-from broker.runtime.statistics import Statistics
 from broker.topics.catalog import Catalog
 from dledger.codes import Permission
 from dledger.errors import (
@@ -20,13 +16,6 @@ from dledger.message import validate_group
 from dledger.model import TopicConfig
 
 _READ = int(Permission.READ)
-
-
-class ReadingContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    statistics: Statistics
-    quotas: Quotas
 
 
 def readable_topic(
@@ -60,7 +49,7 @@ def readable_topic(
     return topic
 
 
-def check_group(context: ReadingContext, catalog: Catalog, name: str) -> None:
+def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
     """Checks that a group may consume; one that does not exist is created in the background.
 
     Raises:
@@ -80,7 +69,7 @@ def check_group(context: ReadingContext, catalog: Catalog, name: str) -> None:
 
 
 def count_fetched(
-    context: ReadingContext, group: str, topic: str, count: int, size_bytes: int
+    context: BrokerContext, group: str, topic: str, count: int, size_bytes: int
 ) -> None:
     """Takes note of messages that a group is given, for statistics and its quota."""
     context.statistics.fetched(group, topic, count, size_bytes)

@@ -20,17 +20,16 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from struct import Struct
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from broker.access.permissions import SUB, on_group, on_topic
-from broker.context import FATAL_ERRORS
+from broker.context import FATAL_ERRORS, BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
 from broker.handler_registry import Place, answers
-from broker.pull.admission import ReadingContext, check_group, count_fetched, readable_topic
+from broker.pull.admission import check_group, count_fetched, readable_topic
 from broker.replicated.offset_resets import PendingResets
-from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.long_polls import LongPolls, ParkedPull
+from broker.runtime.long_polls import ParkedPull
 from broker.topics.catalog import Catalog
 from dledger.codes import EXT_UNFINISHED, PullFlag, ResponseCode
 from dledger.codes import RequestCode as Code
@@ -134,13 +133,6 @@ _SUBSCRIPTION = int(PullFlag.SUBSCRIPTION)
 _FILTERS_TAGS_ITSELF = "JAVA"
 
 
-class PullContext(ReadingContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    long_polls: LongPolls
-
-
 class SubscriptionNotFoundError(RequestError):
     """The group has not said, by a heartbeat, what it wants of the topic."""
 
@@ -207,7 +199,7 @@ class PullProcessor:
 
     def __init__(
         self,
-        context: PullContext,
+        context: BrokerContext,
         catalog: Catalog,
         commit_offset: Callable[[str, str, int, int], None],
         resets: PendingResets,

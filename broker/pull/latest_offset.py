@@ -6,21 +6,12 @@ in between is for them.
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from broker.context import BrokerContext
-from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.message_reader import MessageReader
 from dledger.model import TopicConfig
 
 
-class LatestContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-
-
-def came_ms(context: LatestContext, group: str, topic: str) -> int | None:
+def came_ms(context: BrokerContext, group: str, topic: str) -> int | None:
     """Returns when the first of a group's members subscribed to a topic, by this replica's clock.
 
     Or up to 2 ms before that; None if no member is known here.
@@ -34,7 +25,7 @@ def came_ms(context: LatestContext, group: str, topic: str) -> int | None:
 
 
 def end_at(
-    context: LatestContext, reader: MessageReader, topic: TopicConfig, queue_id: int, at_ms: int
+    context: BrokerContext, reader: MessageReader, topic: TopicConfig, queue_id: int, at_ms: int
 ) -> int:
     """Returns where a queue ended at a time, by this replica's clock."""
     low, high = context.store.queue_bounds(topic.topic_id, queue_id)

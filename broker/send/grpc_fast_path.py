@@ -7,15 +7,12 @@ the appender. `SendProcessor.send` would store the same bytes.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from broker.append.appender import Appender
 from broker.append.deduplication import AppendCallback, Attempt, MessageId, MessageIds, call_back
 from broker.append.validation import MessageIntake
 from broker.context import BrokerContext
 from broker.replicated.messages_command import EncodedMessage, Singles
-from broker.runtime.quotas import Quotas
-from broker.runtime.statistics import Counters, Statistics
 from broker.send.handler import QueueChoice
 from broker.send.remoting_fast_path import TURN_BYTES_MAX
 from dledger.codes import Permission
@@ -28,15 +25,6 @@ from dledger.errors import (
 from dledger.model import TopicConfig
 
 _WRITE = int(Permission.WRITE)
-
-
-class LoneSendsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    appender: Appender
-    statistics: Statistics
-    quotas: Quotas
-    counters: Counters
 
 
 class LoneMessage(NamedTuple):
@@ -89,7 +77,7 @@ class LoneSends:
     """Takes ordinary messages in. Runs on the serving leader only."""
 
     def __init__(
-        self, context: LoneSendsContext, intake: MessageIntake, message_ids: MessageIds
+        self, context: BrokerContext, intake: MessageIntake, message_ids: MessageIds
     ) -> None:
         """Takes its parts; `message_ids` are those of the appender."""
         self._context = context

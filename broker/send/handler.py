@@ -11,14 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
 
 from msgspec import field
 
 from broker import names
-from broker.access.authorizer import Guard, asker_of
+from broker.access.authorizer import asker_of
 from broker.access.permissions import published
-from broker.append.appender import Appender
 from broker.append.deduplication import MessageId
 from broker.append.validation import MessageIntake
 from broker.context import BrokerContext
@@ -31,8 +29,6 @@ from broker.messages.half_messages import is_half
 from broker.messages.priorities import has_priorities, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
-from broker.runtime.quotas import Quotas
-from broker.runtime.statistics import Counters, Statistics
 from broker.send.remoting_fast_path import ANSWER_FIELDS, ShortSends, packed_host, peer_host
 from broker.topics.catalog import Catalog, definite_failure
 from broker.transactions.service import TransactionService
@@ -102,16 +98,6 @@ _PRODUCER_ID_BYTES = 8
 _SEQUENCE_MAX = 1 << 62
 
 
-class SendContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    appender: Appender
-    statistics: Statistics
-    quotas: Quotas
-    guard: Guard | None
-    counters: Counters
-
-
 class SendHeader(SendMessageHeaderV2, kw_only=True):
     """The header of a send with what replicas add that take messages of 5.x clients.
 
@@ -136,7 +122,7 @@ class SendProcessor:
 
     def __init__(
         self,
-        context: SendContext,
+        context: BrokerContext,
         catalog: Catalog,
         intake: MessageIntake,
         delays: Delays,

@@ -13,16 +13,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from types import MappingProxyType
-from typing import Protocol
 
 from broker import names
-from broker.access.authorizer import Guard
-from broker.append.appender import Appender
 from broker.append.validation import REGION, MessageIntake
 from broker.context import BrokerContext
 from broker.messages.half_messages import TRANSACTION_BITS
 from broker.replicated.messages_command import EncodedMessage, Singles
-from broker.runtime.statistics import Statistics
 from dledger.codes import Permission
 from dledger.errors import (
     DLedgerError,
@@ -46,14 +42,6 @@ _UNKNOWN_HOST = bytes(8)
 _WRITE = int(Permission.WRITE)
 
 Fail = Callable[[Connection, Command, DLedgerError], None]
-
-
-class ShortSendsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    appender: Appender
-    statistics: Statistics
-    guard: Guard | None
 
 
 class _Destination:
@@ -101,7 +89,7 @@ class ShortSends:
     """Takes ordinary sends in. Runs on the serving leader only."""
 
     def __init__(
-        self, context: ShortSendsContext, intake: MessageIntake, *, store_host: bytes, fail: Fail
+        self, context: BrokerContext, intake: MessageIntake, *, store_host: bytes, fail: Fail
     ) -> None:
         """Prepares it.
 

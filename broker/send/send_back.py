@@ -5,11 +5,9 @@ from __future__ import annotations
 import itertools
 import logging
 from collections.abc import Callable
-from typing import Protocol
 
 from broker import names
 from broker.access.permissions import SUB, checks, of_topic, on_group
-from broker.append.appender import Appender
 from broker.append.validation import Intake
 from broker.context import BrokerContext
 from broker.delays.admission import Delays, parked
@@ -19,7 +17,6 @@ from broker.messages.copies import copy_of
 from broker.messages.delays import Parking
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.message_reader import MessageReader, real_topic
-from broker.runtime.statistics import Statistics
 from broker.topics.catalog import Catalog, definite_failure
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -42,13 +39,6 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 
-class SendBackContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    appender: Appender
-    statistics: Statistics
-
-
 class NoSuchMessageError(RequestError):
     """The message to be sent back is not held here (any more). Nothing was done."""
 
@@ -58,7 +48,7 @@ class SendBackProcessor:
 
     def __init__(
         self,
-        context: SendBackContext,
+        context: BrokerContext,
         catalog: Catalog,
         reader: MessageReader,
         delays: Delays,

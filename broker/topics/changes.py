@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -21,7 +21,6 @@ from broker.context import BrokerContext
 from broker.replicated import commands
 from broker.replicated.topic_generations import lives_of
 from broker.runtime.bulk_changes import PartlyDoneError
-from broker.runtime.client_registry import ClientRegistry
 from broker.topics.initial_offsets import encode_beginnings, groups_with_offsets, new_queues
 from broker.topics.remote_topics import consumers_elsewhere
 from dledger.errors import DLedgerError
@@ -36,12 +35,6 @@ QUIET_S: Final = 60.0
 QUEUES_PER_TURN: Final = 10_000
 
 
-class ChangesContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-
-
 class _Consumed(NamedTuple):
     """Up to which offset a queue is consumed, but for groups that consume other topics now."""
 
@@ -52,7 +45,7 @@ class _Consumed(NamedTuple):
 class TopicChanges:
     """Puts topics, and looks after those that lose queues."""
 
-    def __init__(self, context: ChangesContext, client: RemotingClient) -> None:
+    def __init__(self, context: BrokerContext, client: RemotingClient) -> None:
         self._context = context
         self._client = client
         # By topic id, how much its queues that go away hold, and since when it is no more.

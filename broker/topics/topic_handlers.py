@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Set
-from typing import Protocol
 
 from broker import names
 from broker.access.permissions import (
@@ -23,10 +22,8 @@ from broker.context import BrokerContext
 from broker.handler_registry import Place, answers
 from broker.replicated import commands
 from broker.runtime.bulk_changes import change_in_turn
-from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.quotas import parse_quotas
-from broker.runtime.statistics import Statistics
 from broker.topics.attributes import change_attributes
 from broker.topics.catalog import check_room
 from broker.topics.changes import TopicChanges
@@ -70,18 +67,11 @@ PERMISSION_MAX = 7
 _FILTER_TYPES = ("SINGLE_TAG", "MULTI_TAG")
 
 
-class TopicsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    clients: ClientRegistry
-    statistics: Statistics
-
-
 class TopicProcessor:
     """Creates, changes, deletes and describes topics."""
 
     def __init__(
-        self, context: TopicsContext, reader: MessageReader, changes: TopicChanges
+        self, context: BrokerContext, reader: MessageReader, changes: TopicChanges
     ) -> None:
         self._context = context
         self._reader = reader

@@ -17,7 +17,6 @@ from typing import Protocol
 
 from broker.access.authorizer import asker_of
 from broker.access.permissions import checks, needs_to_end
-from broker.append.appender import Appender
 from broker.append.deduplication import HALF_MARK, AppendCallback, MessageId
 from broker.append.validation import MessageIntake, SendFields
 from broker.context import FATAL_ERRORS, BrokerContext
@@ -28,7 +27,6 @@ from broker.messages.half_messages import real_place
 from broker.replicated import transaction_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
-from broker.runtime.statistics import Statistics
 from broker.topics.catalog import Catalog, definite_failure
 from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
@@ -57,13 +55,6 @@ logger = logging.getLogger(__name__)
 
 _CHECKED_AT_ONCE = 200
 _POLL_MAX_S = 1.0
-
-
-class TransactionsContext(BrokerContext, Protocol):
-    """What is used here of the broker."""
-
-    appender: Appender
-    statistics: Statistics
 
 
 class TransactionStateError(RequestError):
@@ -114,7 +105,7 @@ class TransactionService:
 
     def __init__(
         self,
-        context: TransactionsContext,
+        context: BrokerContext,
         catalog: Catalog,
         intake: MessageIntake,
         producers: Producers,

@@ -24,7 +24,7 @@ from broker.config import (
     TimingSection,
     TransactionsSection,
 )
-from broker.context import Shared
+from broker.context import BrokerContext
 from broker.disk.install_marker import read_marker
 from broker.disk.snapshot_install import FileWriter, Installer
 from broker.disk.stores import Stores
@@ -212,7 +212,7 @@ class SimulatedBroker(Broker):
         parts = (self.config.data_directory, stores, self._maintenance)
         return ObservedInstaller(self.host, self.world, *parts)
 
-    def _connect(self, context: Shared, *parts: Any) -> Any:
+    def _connect(self, context: BrokerContext, *parts: Any) -> Any:
         context.pid = self.host.incarnation  # shown to clients, so it must be the seed's
         return super()._connect(context, *parts)
 

@@ -163,7 +163,7 @@ class ScriptedBroker:
         for replica in self.replicas:
             assert replica.failure is None
             replica._parts.timers.close()
-            replica._parts.popping.pops.close()
+            replica._parts.pops.close()
             await replica._tasks.close()
         self.store.close()
 

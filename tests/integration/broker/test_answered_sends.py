@@ -84,7 +84,7 @@ def test_a_consumer_that_waits_gets_it_at_once(tmp_path, fields, kind):
             asking, polls = client.pull("t", wait_ms=20_000), parts.context.long_polls
         else:
             asking = Popper(client, "t").ask(queue_id=0 if kind == "pop" else -1, poll_ms=20_000)
-            polls = parts.popping.pops
+            polls = parts.pops
         waiting = asyncio.create_task(asking)
         await until(lambda: polls.has_waiting(*queue), "the consumer waits")
         assert (await client.send("t", b"awaited", **fields)).code == 0

@@ -30,7 +30,7 @@ async def test_pulls_and_pops_that_wait_do_not_hold_up_a_send(tmp_path):
         pulls = [asyncio.ensure_future(client.pull("t", 0, wait_ms=20_000)) for _ in range(3)]
         await until(lambda: len(context.long_polls) == 3, "the pulls wait")
         pops = [asyncio.ensure_future(client.call(RequestCode.POP_MESSAGE, POP)) for _ in range(3)]
-        pops_waiting = broker._parts.popping.pops._polls
+        pops_waiting = broker._parts.pops._polls
         await until(lambda: len(pops_waiting) == 3, "the pops wait")
         assert (await client.send("t", b"x")).code == 0
         assert [answer.code for answer in await asyncio.gather(*pulls)] == [0, 0, 0]

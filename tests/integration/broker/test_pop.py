@@ -472,7 +472,7 @@ def test_a_deleted_topic_ends_waiting_pops_and_their_state(tmp_path):
         await send(client, "a")
         ((_, handle),) = await popper.pop()
         waiting = asyncio.create_task(popper.ask(poll_ms=20_000))
-        await until(lambda: broker._parts.popping.pops._polls.topic_ids(), "the pop waits")
+        await until(lambda: broker._parts.pops._polls.topic_ids(), "the pop waits")
         answer = await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})
         assert answer.code == 0
         assert (await waiting).code == 17
@@ -545,7 +545,7 @@ def test_what_lies_behind_many_unwanted_messages_is_found(tmp_path, monkeypatch,
 def test_a_waiting_pop_sees_queues_that_the_topic_gets_meanwhile(tmp_path):
     async def scenario(broker, client, popper):
         waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
-        await until(lambda: broker._parts.popping.pops._polls.topic_ids(), "the pop waits")
+        await until(lambda: broker._parts.pops._polls.topic_ids(), "the pop waits")
         other = TestClient(client.address)
         await other.create_topic("t", queues=4)
         await send(other, "x", queue_id=3)
@@ -562,7 +562,7 @@ def test_what_is_acknowledged_makes_room_for_what_is_new(tmp_path, monkeypatch):
         await send(client, "a", "b")
         ((_, handle),) = await popper.pop(count=1)
         waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
-        await until(lambda: broker._parts.popping.pops._full, "the pop waits")
+        await until(lambda: broker._parts.pops._full, "the pop waits")
         assert await popper.ack(handle) == 0
         assert bodies(await waiting) == ["b"]
 

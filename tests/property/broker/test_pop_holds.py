@@ -98,7 +98,7 @@ class Group:
             raise ConnectionLostError("nobody leads")
 
         client = SimpleNamespace(request=request)
-        self.renewal = Renewal(parts.context, parts.popping.holds, client)
+        self.renewal = Renewal(parts.context, parts.holds, client)
 
     def change_leader(self, kept, fresh):
         self.broker.change_leader(kept=kept, fresh=fresh)
