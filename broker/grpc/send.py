@@ -21,8 +21,8 @@ from broker.grpc.service import SEND_MESSAGE, ServiceCall, rpc
 from broker.grpc.statuses import CallRefusedError, status_of
 from broker.grpc.topic_locations import Groups
 from broker.grpc.transaction_ids import TransactionId, decode_transaction_id
-from broker.messages.priorities import has_priorities
 from broker.names import FORBIDDEN_SEND_TOPICS
+from broker.send.admission import allows_fast_path
 from broker.send.grpc_fast_path import LoneSends
 from broker.send.remoting_fast_path import peer_host
 from dledger.codes import MessageFlag, RequestCode, ResponseCode
@@ -195,8 +195,7 @@ class Sending:
             if (
                 checked.type_ in _ORDINARY
                 and topic is not None
-                and not has_priorities(topic)
-                and not name.startswith("%")  # a group's retries and dead letters
+                and allows_fast_path(topic, context.config.broker_name)
                 and context.raft.is_serving
             ):
                 call.check(*needs_to_send(name))

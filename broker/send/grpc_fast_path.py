@@ -12,19 +12,14 @@ from typing import NamedTuple
 from broker.append.deduplication import AppendCallback, Attempt, MessageId, MessageIds, call_back
 from broker.append.validation import MessageIntake
 from broker.context import BrokerContext
-from broker.replicated.messages_command import EncodedMessage, Singles
+from broker.replicated.messages_command import Singles
+from broker.send.batcher import BATCH_BYTES_MAX, SendBatch, SendBatcher
 from broker.send.handler import QueueChoice
-from broker.send.remoting_fast_path import TURN_BYTES_MAX
-from dledger.codes import Permission
 from dledger.errors import (
     DLedgerError,
-    InvariantError,
-    PermissionDeniedError,
     TopicNotFoundError,
 )
 from dledger.model import TopicConfig
-
-_WRITE = int(Permission.WRITE)
 
 
 class LoneMessage(NamedTuple):
@@ -59,32 +54,27 @@ class _Taken(NamedTuple):
     body_bytes: int
 
 
-class _Turn:
+class _Batch(SendBatch):
     """What one turn has brought."""
 
-    __slots__ = ("began_s", "is_told", "messages", "places", "stored_bytes", "taken")
+    __slots__ = ("taken",)
 
     def __init__(self, began_s: float) -> None:
-        self.began_s = began_s
-        self.is_told = False  # the senders know
-        self.stored_bytes = 0
+        super().__init__(began_s)
         self.taken: list[_Taken] = []
-        self.places: list[tuple[int, int]] = []  # topic id, queue id
-        self.messages: list[EncodedMessage] = []
 
 
-class LoneSends:
+class LoneSends(SendBatcher[_Batch]):
     """Takes ordinary messages in. Runs on the serving leader only."""
 
     def __init__(
         self, context: BrokerContext, intake: MessageIntake, message_ids: MessageIds
     ) -> None:
         """Takes its parts; `message_ids` are those of the appender."""
-        self._context = context
+        super().__init__(context, _Batch)
         self._intake = intake
         self._ids = message_ids
         self._queues = QueueChoice()
-        self._turn: _Turn | None = None
 
     def take(
         self,
@@ -97,7 +87,7 @@ class LoneSends:
         """Takes a message that is neither delayed nor transactional.
 
         Args:
-            topic: Where it goes.
+            topic: The destination, for which `allows_fast_path` must be true.
             message: It is stored once, however often it comes.
             born_host: Packed address of the sender, of 8 bytes.
             callback: As an append's.
@@ -107,64 +97,41 @@ class LoneSends:
             DLedgerError: Refused; nothing was taken.
         """
         context, body = self._context, message.body
-        if not topic.permission & _WRITE:
-            raise PermissionDeniedError(f"sending messages to topic {topic.name} is forbidden")
-        turn = self._turn or self._begin()
+        batch = self._batch
+        if batch is None:
+            context.gate.check()
+            batch = self._open_batch()
         queue_id = self._queues.choose(topic, message.shard_key)
         encoded = self._intake.compose(topic.name, queue_id, message, born_host)
         if topic.attributes:
-            context.quotas.send(topic, 1, len(body), turn.began_s)
+            context.quotas.send(topic, 1, len(body), batch.began_s)
         message_id = MessageId(topic.name, message.unique_key, topic.topic_id)
         if self._ids.repeats(message_id, callback):
             context.counters.deduplicated += 1
             return
         attempt = self._ids.begin(message_id)
-        turn.taken.append(_Taken(topic, attempt, callback, leave, len(body)))
-        turn.places.append((topic.topic_id, queue_id))
-        turn.messages.append(encoded)
-        turn.stored_bytes += len(encoded.stored)
-        if turn.stored_bytes >= TURN_BYTES_MAX:
-            self._hand_over()
+        batch.taken.append(_Taken(topic, attempt, callback, leave, len(body)))
+        batch.places.append((topic.topic_id, queue_id))
+        batch.messages.append(encoded)
+        batch.stored_bytes += len(encoded.stored)
+        if batch.stored_bytes >= BATCH_BYTES_MAX:
+            self.flush()
 
-    def _begin(self) -> _Turn:
-        self._context.gate.check()
-        turn = self._turn = _Turn(self._context.clock.monotonic())
-        self._context.appender.before_flush(self._hand_over)
-        return turn
+    def _on_committed(self, batch: _Batch, singles: Singles) -> None:
+        batch.is_answered = True
+        for taken, first, place in zip(
+            batch.taken, singles.queue_offsets, singles.physical_offsets, strict=True
+        ):
+            call_back(taken.callback, first, [place], None)
+        for taken in batch.taken:
+            taken.leave()
 
-    def _hand_over(self) -> None:
-        """Gives the appender what was taken."""
-        turn, self._turn = self._turn, None
-        if turn is None or not turn.taken:
-            return
-        singles = Singles(turn.places, turn.messages)
-
-        def committed() -> None:
-            turn.is_told = True
-            for taken, first, place in zip(
-                turn.taken, singles.queue_offsets, singles.physical_offsets, strict=True
-            ):
-                call_back(taken.callback, first, [place], None)
-            for taken in turn.taken:
-                taken.leave()
-
-        def decided(missing: Collection[int], error: DLedgerError | None) -> None:
-            if error is None:
-                self._count(turn, missing)
-            self._answer(turn, singles, missing, error)
-
-        try:
-            self._context.appender.append_singles(singles, decided, committed)
-        except InvariantError:
-            raise
-        except DLedgerError as refused:
-            self._answer(turn, singles, (), refused)
-
-    def _answer(
-        self, turn: _Turn, singles: Singles, missing: Collection[int], error: DLedgerError | None
+    def _on_outcome(
+        self, batch: _Batch, singles: Singles, missing: Collection[int], error: DLedgerError | None
     ) -> None:
-        """Tells everybody who does not know yet; in missing topics nothing was stored."""
-        for number, (topic, attempt, callback, _, _) in enumerate(turn.taken):
+        if error is None:
+            self._count(batch, missing)
+        for number, (topic, attempt, callback, _, _) in enumerate(batch.taken):
             failure = error
             if topic.topic_id in missing:
                 failure = TopicNotFoundError(f"topic {topic.name} was deleted meanwhile")
@@ -172,14 +139,14 @@ class LoneSends:
             if failure is None:
                 first, offsets = singles.queue_offsets[number], [singles.physical_offsets[number]]
             self._ids.end(attempt, first, offsets, failure)
-            if not turn.is_told:
+            if not batch.is_answered:
                 call_back(callback, first, offsets, failure)
 
-    def _count(self, turn: _Turn, missing: Collection[int]) -> None:
+    def _count(self, batch: _Batch, missing: Collection[int]) -> None:
         """Has the statistics know of what was stored."""
-        took_s = self._context.clock.monotonic() - turn.began_s
+        took_s = self._context.clock.monotonic() - batch.began_s
         sizes: dict[str, list[int]] = {}
-        for topic, _, _, _, size in turn.taken:
+        for topic, _, _, _, size in batch.taken:
             if topic.topic_id not in missing:
                 sizes.setdefault(topic.name, []).append(size)
         for name, each in sizes.items():

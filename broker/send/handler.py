@@ -29,6 +29,7 @@ from broker.messages.half_messages import is_half
 from broker.messages.priorities import has_priorities, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
+from broker.send.admission import topic_rejection
 from broker.send.remoting_fast_path import ANSWER_FIELDS, ShortSends, packed_host, peer_host
 from broker.topics.catalog import Catalog, definite_failure
 from broker.transactions.service import TransactionService
@@ -48,7 +49,6 @@ from dledger.errors import (
     GroupNotFoundError,
     InvalidParameterError,
     InvariantError,
-    PermissionDeniedError,
     TopicNotFoundError,
 )
 from dledger.message import (
@@ -93,7 +93,6 @@ def shard_key_of(properties: str) -> str:
 
 
 _FORWARDED_MARK = EXT_BORN_HOST.encode()
-_WRITE = int(Permission.WRITE)
 _PRODUCER_ID_BYTES = 8
 _SEQUENCE_MAX = 1 << 62
 
@@ -168,7 +167,7 @@ class SendProcessor:
         Raises:
             DLedgerError: Refused; nothing was proposed.
         """
-        self.short.hand_over()  # what came before on this connection comes before in its queue
+        self.short.flush()  # what came before on this connection comes before in its queue
         header: _Header
         if command.code == RequestCode.SEND_MESSAGE:
             header = command.header(LongSendHeader)
@@ -178,12 +177,12 @@ class SendProcessor:
         if header.topic.startswith(RETRY_PREFIX):
             self._divert_dead(header)
         name = header.topic
-        if name in names.FORBIDDEN_SEND_TOPICS:
-            raise PermissionDeniedError(f"sending to topic {name} is forbidden")
         topic = self._context.store.topic(name)
         if topic is not None:
             self._append(connection, command, header, topic)
             return
+        if rejection := topic_rejection(name, None, self._context.config.broker_name):
+            raise rejection
 
         def created(made: TopicConfig | None, error: DLedgerError | None) -> None:
             if made is None:
@@ -202,11 +201,8 @@ class SendProcessor:
     def _append(
         self, connection: Connection, command: Command, header: _Header, topic: TopicConfig
     ) -> None:
-        if not topic.permission & _WRITE:
-            raise PermissionDeniedError(
-                f"the broker[{self._context.config.broker_name}] sending message to topic "
-                f"{topic.name} is forbidden"
-            )
+        if rejection := topic_rejection(topic.name, topic, self._context.config.broker_name):
+            raise rejection
         identity = _identity(header)
         is_batch = header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE
         if identity is None and topic.attributes and has_priorities(topic):

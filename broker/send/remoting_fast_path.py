@@ -14,16 +14,15 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from types import MappingProxyType
 
-from broker import names
 from broker.append.validation import REGION, MessageIntake
 from broker.context import BrokerContext
 from broker.messages.half_messages import TRANSACTION_BITS
-from broker.replicated.messages_command import EncodedMessage, Singles
-from dledger.codes import Permission
+from broker.replicated.messages_command import Singles
+from broker.send.admission import allows_fast_path
+from broker.send.batcher import BATCH_BYTES_MAX, SendBatch, SendBatcher
 from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
-    InvariantError,
     TopicNotFoundError,
 )
 from dledger.message import StoredTemplate, pack_host
@@ -35,11 +34,9 @@ from dledger.remoting.server import Connection
 ANSWER_FIELDS: Mapping[str, str] = MappingProxyType(
     {"MSG_REGION": REGION, "TRACE_ON": "true"}  # what every answer says beside the place
 )
-TURN_BYTES_MAX = 128 * 1024  # of stored messages: as much as makes a log entry
 _DESTINATIONS_MAX = 1024
 _BORN_HOST = "born_host"
 _UNKNOWN_HOST = bytes(8)
-_WRITE = int(Permission.WRITE)
 
 Fail = Callable[[Connection, Command, DLedgerError], None]
 
@@ -56,36 +53,22 @@ class _Destination:
         self.queue_count = max(topic.write_queue_count, topic.read_queue_count)
 
 
-class _Turn:
+class _Batch(SendBatch):
     """Sends of all connections, in the order in which they came, until they are answered."""
 
-    __slots__ = (
-        "began_s",
-        "frames",
-        "is_answered",
-        "messages",
-        "opaques",
-        "places",
-        "shares",
-        "stored_bytes",
-        "topics",
-    )
+    __slots__ = ("frames", "opaques", "shares", "topics")
 
     def __init__(self, began_s: float) -> None:
-        self.began_s = began_s
-        self.is_answered = False
-        self.stored_bytes = 0
+        super().__init__(began_s)
         self.topics: dict[int, str] = {}  # names by topic id
         # One for each send.
         self.frames: list[Frame] = []
         self.opaques: list[int] = []
-        self.places: list[tuple[int, int]] = []  # topic id, queue id
-        self.messages: list[EncodedMessage] = []
         # Connections, how many of the sends came over each, and bytes in their bodies.
         self.shares: list[tuple[Connection, int, int]] = []
 
 
-class ShortSends:
+class ShortSends(SendBatcher[_Batch]):
     """Takes ordinary sends in. Runs on the serving leader only."""
 
     def __init__(
@@ -99,13 +82,12 @@ class ShortSends:
             store_host: Packed address in message ids.
             fail: Answers a request that was refused after it was taken, or redirects it.
         """
-        self._context = context
+        super().__init__(context, _Batch)
         self._intake = intake
         self._fail = fail
         self._answers = SendAnswers(store_host.hex().upper(), ANSWER_FIELDS)
         self._destinations: dict[tuple[str, int], _Destination] = {}
-        self._turn: _Turn | None = None
-        self._turn_bytes_max = min(TURN_BYTES_MAX, context.appender.request_bytes_max // 2)
+        self._batch_bytes_max = min(BATCH_BYTES_MAX, context.appender.request_bytes_max // 2)
 
     def take(self, connection: Connection, frames: deque[Frame]) -> bool:
         """Takes ordinary sends from the front, as many as there are room for; whether any.
@@ -119,16 +101,16 @@ class ShortSends:
             self._context.gate.check()
         except DLedgerError:
             return False
-        turn = self._turn or self._begin()
+        batch = self._batch or self._open_batch()
         room, bytes_room = connection.room()
         host = peer_host(connection)
-        taken, destinations, guard = turn.frames, self._destinations, self._context.guard
-        opaques, places, messages = turn.opaques, turn.places, turn.messages
+        taken, destinations, guard = batch.frames, self._destinations, self._context.guard
+        opaques, places, messages = batch.opaques, batch.places, batch.messages
         plain, topic_of = self._intake.plain, self._context.store.topic
         first = number = len(taken)
         last = None
-        size, stored_bytes = 0, turn.stored_bytes
-        body_max, stored_max = self._turn_bytes_max // 4, self._turn_bytes_max
+        size, stored_bytes = 0, batch.stored_bytes
+        body_max, stored_max = self._batch_bytes_max // 4, self._batch_bytes_max
         while frames and number - first < room and stored_bytes < stored_max:
             frame = frames[0]
             body = frame.body
@@ -154,7 +136,7 @@ class ShortSends:
             taken.append(frames.popleft())
             if to is not last:
                 last = to
-                turn.topics[to.topic_id] = name
+                batch.topics[to.topic_id] = name
             opaques.append(opaque)
             places.append((to.topic_id, queue_id))
             messages.append(message)
@@ -163,53 +145,35 @@ class ShortSends:
             stored_bytes += len(message.stored)
         if number == first:
             return False
-        turn.shares.append((connection, number - first, size))
-        turn.stored_bytes = stored_bytes
+        batch.shares.append((connection, number - first, size))
+        batch.stored_bytes = stored_bytes
         connection.took(number - first, size)
         if stored_bytes >= stored_max:
-            self.hand_over()
+            self.flush()
         return True
 
-    def hand_over(self) -> None:
-        """Gives the appender what was taken. What is appended after it comes behind it."""
-        turn, self._turn = self._turn, None
-        if turn is None or not turn.frames:
+    def _on_committed(self, batch: _Batch, singles: Singles) -> None:
+        batch.is_answered = True
+        self._answer(batch, singles, ())
+        for connection, _, _ in batch.shares:
+            connection.flush()
+
+    def _on_outcome(
+        self, batch: _Batch, singles: Singles, missing: Collection[int], error: DLedgerError | None
+    ) -> None:
+        if batch.is_answered:
             return
-        singles = Singles(turn.places, turn.messages)
-
-        def committed() -> None:
-            turn.is_answered = True
-            self._answer(turn, singles, ())
-            for connection, _, _ in turn.shares:
-                connection.flush()
-
-        def decided(missing: Collection[int], error: DLedgerError | None) -> None:
-            if turn.is_answered:
-                return
-            if error is not None:
-                self._reply(turn, [], dict.fromkeys(range(len(turn.frames)), error))
-            else:
-                self._answer(turn, singles, missing)
-
-        try:
-            self._context.appender.append_singles(singles, decided, committed)
-        except InvariantError:
-            raise
-        except DLedgerError as refused:
-            self._reply(turn, [], dict.fromkeys(range(len(turn.frames)), refused))
-
-    def _begin(self) -> _Turn:
-        turn = self._turn = _Turn(self._context.clock.monotonic())
-        self._context.appender.before_flush(self.hand_over)
-        return turn
+        if error is not None:
+            self._reply(batch, [], dict.fromkeys(range(len(batch.frames)), error))
+        else:
+            self._answer(batch, singles, missing)
 
     def _destination(self, name: str, sys_flag: int) -> _Destination | None:
         """Returns a topic that ordinary sends may go to, None if it is not certainly one."""
         topic = self._context.store.topic(name)
         if (
             topic is None
-            or name in names.FORBIDDEN_SEND_TOPICS
-            or not topic.permission & _WRITE
+            or not allows_fast_path(topic, self._context.config.broker_name)
             or sys_flag & TRANSACTION_BITS
             or topic.attributes  # quotas are counted one by one
         ):
@@ -223,43 +187,43 @@ class ShortSends:
         destination = self._destinations[name, sys_flag] = _Destination(topic, template)
         return destination
 
-    def _answer(self, turn: _Turn, singles: Singles, missing: Collection[int]) -> None:
+    def _answer(self, batch: _Batch, singles: Singles, missing: Collection[int]) -> None:
         """Answers with the places of the messages; in missing topics nothing was stored."""
-        took_s = self._context.clock.monotonic() - turn.began_s
-        topics = turn.topics
+        took_s = self._context.clock.monotonic() - batch.began_s
+        topics = batch.topics
         counts, sizes = dict.fromkeys(topics, 0), dict.fromkeys(topics, 0)
-        for (topic_id, _), frame in zip(turn.places, turn.frames, strict=True):
+        for (topic_id, _), frame in zip(batch.places, batch.frames, strict=True):
             counts[topic_id] += 1
             sizes[topic_id] += len(frame.body)
         refused: dict[int, DLedgerError] = {}
         for topic_id, name in topics.items():
             if topic_id in missing:
                 gone = TopicNotFoundError(f"topic {name} was deleted meanwhile")
-                for number, (at, _) in enumerate(turn.places):
+                for number, (at, _) in enumerate(batch.places):
                     if at == topic_id:
                         refused[number] = gone
             else:
                 count, size = counts[topic_id], sizes[topic_id]
                 self._context.statistics.stored(name, count, size, took_s, requests=count)
         answers = self._answers.encode(
-            turn.opaques,
-            [queue_id for _, queue_id in turn.places],
+            batch.opaques,
+            [queue_id for _, queue_id in batch.places],
             singles.queue_offsets,
             singles.physical_offsets,
-            [message.unique_key for message in turn.messages],
+            [message.unique_key for message in batch.messages],
         )
-        self._reply(turn, answers, refused)
+        self._reply(batch, answers, refused)
 
-    def _reply(self, turn: _Turn, answers: list[bytes], refused: dict[int, DLedgerError]) -> None:
+    def _reply(self, batch: _Batch, answers: list[bytes], refused: dict[int, DLedgerError]) -> None:
         """Answers each connection's sends in one go, but for those that were refused."""
         stop = 0
-        for connection, count, size in turn.shares:
+        for connection, count, size in batch.shares:
             start, stop = stop, stop + count
             share = answers[start:stop]
             if refused:
                 share = []
                 for number in range(start, stop):
-                    frame, error = turn.frames[number], refused.get(number)
+                    frame, error = batch.frames[number], refused.get(number)
                     if error is None:
                         share.append(answers[number])
                     else:

@@ -32,6 +32,7 @@ TOPICS = (
     TopicConfig(name="%RETRY%g", topic_id=4),
     TopicConfig(name="limited", topic_id=5, attributes={"quota.messages_per_second": "0.001"}),
     TopicConfig(name="TBW102", topic_id=6),
+    TopicConfig(name="%DLQ%g", topic_id=7),
 )
 HOST = pack_host("10.0.0.1", 10911)
 
@@ -117,7 +118,14 @@ class Transport(asyncio.Transport):
 class Side:
     """A broker's send path with or without the short way, and one connection to it."""
 
-    def __init__(self, intake: MessageIntake, *, short: bool, inflight_max: int) -> None:
+    def __init__(
+        self,
+        intake: MessageIntake,
+        *,
+        short: bool,
+        inflight_max: int,
+        has_queue_locks: bool = False,
+    ) -> None:
         clock = ManualClock(wall_ms=1_700_000_000_000)
         self.raft, store = Raft(), Store()
         gate = WriteGate(self.raft, disk_free_min_bytes=1, pending_bytes_max=1 << 20)
@@ -147,7 +155,7 @@ class Side:
             intake,
             Delays(TimersSection(), store, clock, broker_name="b"),  # type: ignore[arg-type]
             nothing,
-            SimpleNamespace(any_held=lambda _group: False),  # type: ignore[arg-type]
+            SimpleNamespace(any_held=lambda _group: has_queue_locks),  # type: ignore[arg-type]
             store_host=HOST,
             redirect=dispatcher.redirect,
         )

@@ -132,7 +132,7 @@ async def _compare(seed: int, intakes: Sequence[MessageIntake]) -> tuple[int, in
     random = Random(seed)
     inflight_max = random.choice([2, 4096])
     sides = [
-        Side(intake, short=short, inflight_max=inflight_max)
+        Side(intake, short=short, inflight_max=inflight_max, has_queue_locks=seed % 2 == 1)
         for intake, short in zip(intakes, (True, False), strict=True)
     ]
     count, rest = 0, b""
@@ -213,3 +213,15 @@ async def test_a_producers_number_is_seen_however_its_name_is_written() -> None:
         ) % (name.encode(), 255)
         await side.turn(encode_frame(data, b"one"), "done")
         assert side.taken == taken
+
+
+async def test_a_retry_of_an_ordered_consumer_group_is_dead_lettered_on_both_paths() -> None:
+    fields = {"a": "g", "b": "%RETRY%g", "e": "0", "g": "5", "i": _KEY}
+    header = {"code": 310, "extFields": fields, "opaque": 3}
+    frame = encode_frame(json.dumps(header, separators=(",", ":")).encode(), b"one")
+    for short in (False, True):
+        side = Side(make_intake(), short=short, inflight_max=4096, has_queue_locks=True)
+        await side.turn(frame, "done")
+        (entry,) = side.raft.entries
+        assert b"%DLQ%g" in entry
+        assert b"%RETRY%g" not in entry

@@ -54,11 +54,11 @@ KEPT = {
     "replicated/live_settings.py:LiveSettings": ("of this replica alone", "_local"),
     "replicated/state_machine.py:BrokerStateMachine": (FORGETS, "_clock_ms"),
     "append/appender.py:Appender": (LEADS, None),
-    "send/grpc_fast_path.py:LoneSends": (LEADS, None),
+    "send/batcher.py:SendBatcher": (LEADS, None),
     "append/deduplication.py:MessageIds": (LEADS, None),
     "send/remoting_fast_path.py:ShortSends": (
         "compares the topic with the stored one each time",
-        "_destinations _turn",
+        "_destinations",
     ),
     "topics/changes.py:TopicChanges": (LEADS, None),
     "transactions/service.py:TransactionService": (LEADS, None),

@@ -1,0 +1,47 @@
+"""The topic checks that every send route applies. No I/O.
+
+`SendProcessor.send` handles every kind of send and reports the error of `topic_rejection`. The
+fast paths take a message only if `allows_fast_path` is true, and otherwise leave it to that
+handler.
+"""
+
+from __future__ import annotations
+
+from broker.messages.priorities import has_priorities
+from broker.names import FORBIDDEN_SEND_TOPICS
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
+from dledger.errors import PermissionDeniedError
+from dledger.model import TopicConfig
+
+_WRITE = int(Permission.WRITE)
+_CONSUMER_GROUP_PREFIXES = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
+
+
+def topic_rejection(
+    name: str, topic: TopicConfig | None, broker_name: str
+) -> PermissionDeniedError | None:
+    """Return the error that rejects a send to a topic, or None if the topic accepts sends.
+
+    `topic` is None if the topic does not exist yet; then only the name is checked.
+    """
+    if name in FORBIDDEN_SEND_TOPICS:
+        return PermissionDeniedError(f"sending to topic {name} is forbidden")
+    if topic is not None and not topic.permission & _WRITE:
+        return PermissionDeniedError(
+            f"the broker[{broker_name}] sending message to topic {name} is forbidden"
+        )
+    return None
+
+
+def allows_fast_path(topic: TopicConfig, broker_name: str) -> bool:
+    """Return whether a topic accepts sends and needs no routing by the general handler.
+
+    The general handler may divert a message from a retry topic to the dead-letter topic, and it
+    chooses the queue in a topic with priorities.
+    """
+    name = topic.name
+    return (
+        topic_rejection(name, topic, broker_name) is None
+        and not name.startswith(_CONSUMER_GROUP_PREFIXES)
+        and not (topic.attributes and has_priorities(topic))
+    )
