@@ -1,0 +1,35 @@
+"""Changes to the attributes of topics and consumer groups."""
+
+import pytest
+
+from broker.topics.attributes import alter, change_attributes
+from dledger.errors import (
+    InvalidParameterError,
+)
+
+
+def test_attributes_are_added_changed_and_removed():
+    assert change_attributes({"a": "1", "b": "2"}, "+c=3,-a, +b=4 ") == {"b": "4", "c": "3"}
+    assert change_attributes({"a": "1"}, "") == {"a": "1"}
+
+
+@pytest.mark.parametrize("text", ["a=1", "+a", "+a=", "-a=1", "+=1", "+a b=1", "+" + "x" * 300])
+def test_bad_attributes_are_refused(text):
+    with pytest.raises(InvalidParameterError):
+        change_attributes({}, text)
+
+
+def test_attributes_without_effect_are_refused_by_name():
+    with pytest.raises(InvalidParameterError, match="COMPACTION has no effect"):
+        change_attributes({}, "+cleanup.policy=COMPACTION")
+    assert change_attributes({"cleanup.policy": "COMPACTION"}, "+cleanup.policy=DELETE") == {
+        "cleanup.policy": "DELETE"
+    }
+
+
+def test_the_sign_of_a_change_is_no_part_of_its_name():
+    assert alter({"a": "1", "+b": "2", "c": "3"}, {"+b": "4", "-a": "", "d": "5"}) == {
+        "b": "4",
+        "c": "3",
+        "d": "5",
+    }

@@ -1,0 +1,43 @@
+"""The write gate rejects writes and names the reason."""
+
+import pytest
+
+from broker.append.write_gate import WriteGate
+from dledger.errors import (
+    DiskFullError,
+    FlowControlError,
+    NotLeaderError,
+)
+
+
+class Leadership:
+    is_serving = True
+    leader_id = "a-1"
+    term = 7
+    pending_bytes = 0
+    is_log_full = False
+    full_replicas: tuple[str, ...] = ()
+
+
+def test_the_gate_names_why_a_write_is_refused():
+    raft = Leadership()
+    gate = WriteGate(raft, disk_free_min_bytes=100, pending_bytes_max=50)
+    gate.check()
+    raft.pending_bytes = 50
+    with pytest.raises(FlowControlError, match=r"pending_bytes_max = 50"):
+        gate.check()
+    raft.pending_bytes = 0
+    gate.observe_disk(99)
+    assert gate.is_disk_full
+    with pytest.raises(DiskFullError, match="99 bytes are free"):
+        gate.check()
+    gate.observe_disk(100)
+    gate.check()
+    raft.full_replicas = ["a-2", "a-3"]
+    assert gate.is_disk_full
+    with pytest.raises(DiskFullError, match="no room for more at a-2, a-3"):
+        gate.check()
+    raft.full_replicas = []
+    raft.is_serving = False
+    with pytest.raises(NotLeaderError, match="a-1"):
+        gate.check()
