@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker.messages.delays import DEFAULT_LEVELS, DelayRules, delivered, is_delayed, parse_levels
+from broker.config import DEFAULT_LEVELS, parse_levels
+from broker.messages.delays import DelayRules, delivered, is_delayed
 from dledger.errors import ConfigError, InvalidParameterError, MessageRejectedError
 from dledger.message import (
     RecallHandle,
