@@ -18,7 +18,8 @@ from dledger.errors import CommitTimeoutError, TransferFailedError
 class TransferEngine(Protocol):
     """What a transfer needs of the engine."""
 
-    def raft_term(self) -> int:
+    @property
+    def current_term(self) -> int:
         """Returns the current term."""
         ...
 
@@ -55,7 +56,7 @@ class Transfer:
             is_settled: Everything proposed is committed and answered.
         """
         leader = engine.raft_leader_id()
-        if engine.raft_term() > self._term and (leader is not None or now >= self._deadline):
+        if engine.current_term > self._term and (leader is not None or now >= self._deadline):
             if leader == own_id:
                 self._fail(TransferFailedError("this replica was elected again"))
             elif not self.result.done():

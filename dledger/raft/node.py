@@ -409,13 +409,13 @@ class RaftNode(SnapshotHost):
     @property
     def role(self) -> Role:
         """This replica's role, as it believes."""
-        state = self._engine.raft_state()
+        state = self._engine.role
         return {LEADER: Role.LEADER, CANDIDATE: Role.CANDIDATE}.get(state, Role.FOLLOWER)
 
     @property
     def term(self) -> int:
         """The current term."""
-        return self._engine.raft_term()
+        return self._engine.current_term
 
     @property
     def leader_id(self) -> str | None:
@@ -433,14 +433,14 @@ class RaftNode(SnapshotHost):
         return (
             term is not None
             and self._transfer is None
-            and engine.raft_state() == LEADER
-            and engine.raft_term() == term
+            and engine.role == LEADER
+            and engine.current_term == term
         )
 
     @property
     def commit_index(self) -> int:
         """The highest index known here to be committed."""
-        return self._engine.commit_index()
+        return self._engine.commit_index
 
     @property
     def applied_index(self) -> int:
@@ -460,7 +460,7 @@ class RaftNode(SnapshotHost):
     @property
     def full_replicas(self) -> list[str]:
         """On a leader: whose full disks keep the group from storing more."""
-        return self._engine.full_replicas() if self._engine.raft_state() == LEADER else []
+        return self._engine.full_replicas() if self._engine.role == LEADER else []
 
     @property
     def pending_bytes(self) -> int:
@@ -469,7 +469,7 @@ class RaftNode(SnapshotHost):
 
     def peer_progress(self) -> dict[str, dict[str, int]]:
         """On a leader: each follower's match index, next index and bytes in flight."""
-        return self._engine.peer_progress() if self._engine.raft_state() == LEADER else {}
+        return self._engine.peer_progress() if self._engine.role == LEADER else {}
 
     @property
     def configuration(self) -> Configuration:
@@ -871,8 +871,8 @@ class RaftNode(SnapshotHost):
     def _follow_leadership(self) -> None:
         """Tells the listeners what changed."""
         engine = self._engine
-        term = engine.raft_term()
-        leading = engine.raft_state() == LEADER
+        term = engine.current_term
+        leading = engine.role == LEADER
         if self._serving_term is not None and (not leading or term != self._serving_term):
             self._serving_term = None
             error = LeadershipLostError("leadership was lost; the outcome is unknown")

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from operator import attrgetter
 from typing import Any, Self
 
 import pysyncobj.journal
@@ -91,24 +92,25 @@ LIBRARY_METHODS = (
     "__setState",
     "__setCurrentTerm",
 )
-LIBRARY_FIELDS = (
-    "__raftState",
-    "__raftCurrentTerm",
-    "__raftLeader",
-    "__raftElectionDeadline",
-    "__raftCommitIndex",
-    "__raftLastApplied",
-    "__raftNextIndex",
-    "__raftMatchIndex",
-    "__lastResponseTime",
-    "__noopIDx",
-    "__otherNodes",
-    "__readonlyNodes",
-    "__connectedNodes",
-    "__newAppendEntriesTime",
-    "__raftLog",
-    "__votesCount",
-)
+# Private fields of SyncObj, and the attribute of `SyncObjAdapter` that stores each one.
+LIBRARY_FIELDS = {
+    "__raftState": "role",
+    "__raftCurrentTerm": "current_term",
+    "__raftLeader": "leader",
+    "__raftElectionDeadline": "election_deadline",
+    "__raftCommitIndex": "commit_index",
+    "__raftLastApplied": "last_applied",
+    "__raftNextIndex": "next_index",
+    "__raftMatchIndex": "match_index",
+    "__lastResponseTime": "last_response_time",
+    "__noopIDx": "no_op_index",
+    "__otherNodes": "other_voters",
+    "__readonlyNodes": "learners",
+    "__connectedNodes": "connected_peers",
+    "__newAppendEntriesTime": "heartbeat_deadline",
+    "__raftLog": "journal",
+    "__votesCount": "votes_granted",
+}
 
 # The clock of the engine that is running now. pysyncobj reads a module-level function; the
 # simulation runs several engines, each with a clock of its own, in one process.
@@ -148,7 +150,7 @@ library.createJournal = _journal_of_engine
 
 def check_fields(engine: Any) -> None:
     """Raises InvariantError if a private field that we use is not there."""
-    missing = [name for name in LIBRARY_FIELDS if f"_SyncObj{name}" not in vars(engine)]
+    missing = [name for name, alias in LIBRARY_FIELDS.items() if not hasattr(engine, alias)]
     invariant(not missing, "pysyncobj renamed private fields", missing=missing)
 
 
@@ -213,3 +215,117 @@ def library_settings(config: RaftConfig, log: LogStorage) -> SyncObjConf:
         dynamicMembershipChange=False,
         useFork=False,
     )
+
+
+class SyncObjAdapter(SyncObj):  # type: ignore[misc]
+    """`SyncObj` with its private members exposed under the names of the Raft paper.
+
+    The state lives in the plain attributes below, so the engine's hot path makes no property calls.
+    The library's mangled names are properties that forward to these attributes; the library uses
+    them only at start-up and in elections. Its constructor assigns every attribute, so an attribute
+    that is missing afterwards reveals a renamed field.
+    """
+
+    role: int  # FOLLOWER, CANDIDATE or LEADER
+    current_term: int
+    leader: Peer | None
+    votes_granted: int  # in the current election, including this replica's own
+    election_deadline: float
+    commit_index: int
+    last_applied: int
+    journal: LogJournal
+    other_voters: set[Peer]
+    learners: set[Peer]
+    connected_peers: set[Peer]
+
+    # Leader state, reinitialized after each election.
+    next_index: dict[Peer, int]
+    match_index: dict[Peer, int]
+    last_response_time: dict[Peer, float]
+    heartbeat_deadline: float
+    no_op_index: int | None  # first entry of the leader's term
+
+    def __init__(
+        self,
+        replica_id: str,
+        config: RaftConfig,
+        log: LogStorage,
+        send: Callable[[str, dict[str, Any]], bool],
+    ) -> None:
+        check_upstream()
+        super().__init__(
+            Peer(replica_id),
+            [],
+            conf=library_settings(config, log),
+            nodeClass=Peer,
+            transport=LinkTransport(send),
+        )
+        check_fields(self)
+        self.conf.onStateChanged = self._on_role_changed
+
+    def __dir__(self) -> list[str]:
+        """Return no names, which skips the library's slow scan for `@replicated` methods."""
+        return []
+
+    # --- Library methods that the engine calls --------------------------------------------------
+
+    def _set_role(self, role: int) -> None:
+        """Set the role, and call `_on_role_changed` if it differs."""
+        self._SyncObj__setState(role)
+
+    def _set_term_and_vote(self, term: int, voted_for: str | None) -> None:
+        """Set the current term and vote, and make both durable before returning."""
+        self._SyncObj__setCurrentTerm(term, voted_for)
+
+    def _on_vote_message(self, node: Peer, message: dict[str, Any]) -> None:
+        """Grant or count a vote. Other message types must not reach the library's handler."""
+        super()._SyncObj__onMessageReceived(node, message)
+
+    def _start_leader_term(self) -> None:
+        """Take the leader role, reset the leader state, and append and broadcast a no-op."""
+        super()._SyncObj__onBecomeLeader()
+
+    # --- Library methods that the engine replaces -----------------------------------------------
+
+    def _onTick(self, timeToWait: float = 0.0) -> None:
+        self.tick()  # the library's own tick would unpickle the entries it applies
+
+    def _SyncObj__onMessageReceived(self, node: Peer, message: dict[str, Any]) -> None:
+        self._on_message(node, message)
+
+    def _SyncObj__sendAppendEntries(self) -> None:
+        self._broadcast_append()
+
+    def _SyncObj__onBecomeLeader(self) -> None:
+        self._become_leader()
+
+    def _SyncObj__generateRaftTimeout(self) -> float:
+        return self._election_timeout()
+
+    def tick(self) -> None:
+        """Run the timeouts and any pending work once."""
+        raise NotImplementedError
+
+    def _on_message(self, node: Peer, message: dict[str, Any]) -> None:
+        raise NotImplementedError
+
+    def _broadcast_append(self) -> None:
+        raise NotImplementedError
+
+    def _become_leader(self) -> None:
+        raise NotImplementedError
+
+    def _election_timeout(self) -> float:
+        raise NotImplementedError
+
+    def _on_role_changed(self, _old: int, _new: int) -> None:
+        raise NotImplementedError
+
+
+def _forward_to(attribute: str) -> property:
+    """Return a property that reads and writes another attribute of the same object."""
+    return property(attrgetter(attribute), lambda self, value: setattr(self, attribute, value))
+
+
+for _field, _attribute in LIBRARY_FIELDS.items():
+    setattr(SyncObjAdapter, f"_SyncObj{_field}", _forward_to(_attribute))

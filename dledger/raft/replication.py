@@ -28,7 +28,8 @@ from typing import Any, Final
 
 from dledger.errors import RemoteProtocolError
 from dledger.raft.config import RaftConfig
-from dledger.raft.interfaces import LogEntry, LogStorage
+from dledger.raft.group_configuration import Configuration
+from dledger.raft.interfaces import LogEntry, LogStorage, SnapshotReader, SnapshotWriter
 
 HELD_BYTES_MAX: Final = 64 * 1024  # of more, the bytes are the cost and not the messages
 
@@ -209,3 +210,52 @@ class Refusal:
     def covers(self, message: Mapping[str, Any]) -> bool:
         """Whether an append follows what was refused, and comes again with it."""
         return (self.term, self.session) == (message["term"], message["session"])
+
+
+PIECE_BYTES = 256 * 1024
+PIECES_IN_FLIGHT = 8
+
+
+class OutgoingSnapshot:
+    """A snapshot on its way to one follower."""
+
+    __slots__ = ("confirmed", "last_progress", "reader", "sent")
+
+    def __init__(self, reader: SnapshotReader, now: float) -> None:
+        self.reader = reader
+        self.confirmed = 0  # bytes that the follower has
+        self.sent = 0  # bytes on their way or there; one more than the size: the end as well
+        self.last_progress = now
+
+    def next_piece(self) -> int | None:
+        """Returns where the next piece begins; the size for the end; None while it must wait."""
+        size = self.reader.size_bytes
+        if self.sent < size:
+            in_flight = self.sent - self.confirmed
+            return self.sent if in_flight < PIECE_BYTES * PIECES_IN_FLIGHT else None
+        return size if self.confirmed == size and self.sent == size else None
+
+    def advanced(self, position: int, now: float) -> None:
+        """Takes the follower's word for how much it has; less than before: it began anew."""
+        if position != self.confirmed:
+            self.last_progress = now
+        if position < self.confirmed or position > self.sent:
+            self.sent = position
+        self.confirmed = position
+
+    def restart(self, now: float) -> None:
+        """Sends again what is not confirmed."""
+        self.sent = self.confirmed
+        self.last_progress = now
+
+
+class IncomingSnapshot:
+    """A snapshot that arrives."""
+
+    __slots__ = ("configuration", "installing", "key", "writer")
+
+    def __init__(self, key: tuple[int, int, int], writer: SnapshotWriter) -> None:
+        self.key = key  # applied index, size, checksum
+        self.writer = writer
+        self.installing = False
+        self.configuration: Configuration | None = None  # the leader's, with the end

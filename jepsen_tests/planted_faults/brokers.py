@@ -57,7 +57,7 @@ class CommitsAlone(Engine):
     def tick(self) -> None:
         """Runs the engine, then commits everything."""
         super().tick()
-        if self.raft_state() == LEADER:
+        if self.role == LEADER:
             self._advance_commit(self._log.last_index)
 
 

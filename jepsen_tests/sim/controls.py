@@ -61,8 +61,8 @@ class NextIndexGoesBack(Engine):
 
     def _on_success(self, node: Any, progress: Any, index: int, now: float) -> None:
         progress.confirmed(index, now)
-        self._raise_match(node)
-        self._SyncObj__raftNextIndex[node] = index + 1
+        self._advance_match_index(node)
+        self.next_index[node] = index + 1
 
 
 class TruncatesOnEveryAppend(Engine):
@@ -71,7 +71,7 @@ class TruncatesOnEveryAppend(Engine):
     def _entries_to_write(self, entries: Any) -> Any:
         return entries
 
-    def _cut(self, index: int) -> None:
+    def _truncate_log(self, index: int) -> None:
         self._log.truncate_from(index)
 
 
@@ -88,16 +88,16 @@ class GoesBackOneByOne(Engine):
     def _mismatch_hint(self, previous: int) -> int:
         return previous
 
-    def _on_reply(self, node: Any, message: dict[str, Any]) -> None:
-        if message["reset"] and message["term"] == self._SyncObj__raftCurrentTerm:
+    def _on_append_response(self, node: Any, message: dict[str, Any]) -> None:
+        if message["reset"] and message["term"] == self.current_term:
             send = self._send_to
             self.__dict__["_send_to"] = lambda _node: False
             try:
-                super()._on_reply(node, message)
+                super()._on_append_response(node, message)
             finally:
                 self.__dict__["_send_to"] = send
         else:
-            super()._on_reply(node, message)
+            super()._on_append_response(node, message)
 
 
 class BelievesOldReplies(Engine):
@@ -112,7 +112,7 @@ class CommitsWithPieces(Engine):
 
     def _on_snapshot_piece(self, node: Any, message: dict[str, Any]) -> None:
         super()._on_snapshot_piece(node, message)
-        if message["term"] == self._SyncObj__raftCurrentTerm:
+        if message["term"] == self.current_term:
             # The library's leader sends its commit index along; ours names a lower one.
             self._advance_commit(min(message["applied_index"], self._log.last_index))
 
@@ -120,31 +120,33 @@ class CommitsWithPieces(Engine):
 class ConfirmsBeforeDurable(Engine):
     """Confirms what is only written."""
 
-    def _confirm(self) -> None:
+    def _send_ack(self) -> None:
         ack = self._ack
-        if ack is not None and self._SyncObj__raftLeader == ack["node"]:
-            self._reply(ack["node"], ack, next_index=self._verified + 1, success=True)
+        if ack is not None and self.leader == ack["node"]:
+            self._send_append_response(
+                ack["node"], ack, next_index=self._matched_index + 1, success=True
+            )
 
     def _on_append(self, node: Any, message: Any) -> None:
         super()._on_append(node, message)
-        self._confirm()
+        self._send_ack()
 
 
 class CountsItselfUnsynced(Engine):
     """A leader counts its own log before it is durable, and so do its followers."""
 
-    def _raise_match(self, node: Any) -> None:
-        match = self._SyncObj__raftMatchIndex
+    def _advance_match_index(self, node: Any) -> None:
+        match = self.match_index
         match[node] = max(match[node], self._progress[node.id].acked)
 
 
 class VotesForAnyone(Engine):
     """Grants votes and pre-votes to logs that lack entries of its own."""
 
-    def _SyncObj__onMessageReceived(self, node: Any, message: dict[str, Any]) -> None:
+    def _on_message(self, node: Any, message: dict[str, Any]) -> None:
         if message["type"] in ("pre_vote", "request_vote"):
             message = {**message, "last_log_index": 1 << 60, "last_log_term": 1 << 60}
-        super()._SyncObj__onMessageReceived(node, message)
+        super()._on_message(node, message)
 
 
 # --- nodes, logs and machines -------------------------------------------------------------------

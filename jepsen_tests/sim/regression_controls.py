@@ -65,14 +65,14 @@ async def _keep_nothing(_context: Any, _boundary: int) -> None:
 class KeepsConfirmed(Engine):
     """Goes on behind what a follower has confirmed, though the follower says that it lacks it."""
 
-    def _unconfirm(self, node: Any, progress: Any, index: int) -> None:
+    def _retract_ack(self, node: Any, progress: Any, index: int) -> None:
         pass
 
-    def _on_reply(self, node: Any, message: dict[str, Any]) -> None:
-        if message["reset"] and node in self._SyncObj__raftMatchIndex:
-            least = self._SyncObj__raftMatchIndex[node] + 1
+    def _on_append_response(self, node: Any, message: dict[str, Any]) -> None:
+        if message["reset"] and node in self.match_index:
+            least = self.match_index[node] + 1
             message = {**message, "next_node_idx": max(least, message["next_node_idx"])}
-        super()._on_reply(node, message)
+        super()._on_append_response(node, message)
 
 
 class AsksBefore(Engine):
@@ -199,8 +199,7 @@ MENDED: dict[str, Mended] = {
         layer="raft",
         surroundings=exchanged(
             (engine, "ROUNDS_PER_TERM", 0),
-            (engine, "ROUNDS_PER_TERM", 0),
-            (engine.CatchUp, "_round_of", _repeats_any_round),
+            (Engine, "_echoed_round", _repeats_any_round),
         ),
     ),
     "vote-in-memory": Mended(

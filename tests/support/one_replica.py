@@ -249,7 +249,7 @@ class OurReplica:
             peer,
             {
                 "type": "next_node_idx",
-                "term": self.engine.raft_term() if term is None else term,
+                "term": self.engine.current_term if term is None else term,
                 "next_node_idx": next_index,
                 "success": success,
                 "reset": not success,
@@ -272,14 +272,14 @@ class OurReplica:
     def lead(self) -> None:
         self.clock.advance(2)
         self.tick()
-        term = self.engine.raft_term()
+        term = self.engine.current_term
         granted = {"term": term + 1, "current_term": term, "granted": True}
         for peer in self.electors:
             self.receive(peer, {"type": "pre_vote_response", **granted})
         self.vote()
-        assert self.engine.raft_state() == LEADER
+        assert self.engine.role == LEADER
 
     def vote(self) -> None:
         for peer in self.electors:
-            self.receive(peer, {"type": "response_vote", "term": self.engine.raft_term()})
+            self.receive(peer, {"type": "response_vote", "term": self.engine.current_term})
         self.tick()

@@ -128,14 +128,16 @@ class TruncatesOnEveryAppend(Engine):
 class ConfirmsBeforeDurable(Engine):
     """Confirms what is only written, as an engine without fsync does."""
 
-    def _confirm(self) -> None:
+    def _send_ack(self) -> None:
         ack = self._ack
-        if ack is not None and self._SyncObj__raftLeader == ack["node"]:
-            self._reply(ack["node"], ack, next_index=self._verified + 1, success=True)
+        if ack is not None and self.leader == ack["node"]:
+            self._send_append_response(
+                ack["node"], ack, next_index=self._matched_index + 1, success=True
+            )
 
     def _on_append(self, node: Any, message: Any) -> None:
         super()._on_append(node, message)
-        self._confirm()
+        self._send_ack()
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from dledger.raft.engine import COUNT_LEAST, TURN_S, UNAPPLIED_MANY, Engine, Stride
+from dledger.raft.engine import (
+    APPLY_BACKLOG_HIGH,
+    APPLY_BATCH_S,
+    APPLY_COUNT_MIN,
+    ApplyBatchSizer,
+    Engine,
+)
 from dledger.raft.messages import decode_message, encode_message
 from tests.support.one_replica import OurReplica
 from tests.support.raft_group import RaftGroup
@@ -53,30 +59,30 @@ def follower(count: int = 5000) -> Slow:
 
 
 def test_a_turn_takes_as_many_as_fit_into_its_time() -> None:
-    stride = Stride(16_384)
+    stride = ApplyBatchSizer(16_384)
     counts = []
     for _ in range(40):
         counts.append(stride.count)
         stride.took(stride.count, stride.count * ENTRY_S)
-    assert counts[0] == COUNT_LEAST
-    assert TURN_S / 2 <= counts[-1] * ENTRY_S <= TURN_S
-    stride.took(stride.count, 100 * TURN_S)  # now each takes longer
-    assert stride.count == COUNT_LEAST
+    assert counts[0] == APPLY_COUNT_MIN
+    assert APPLY_BATCH_S / 2 <= counts[-1] * ENTRY_S <= APPLY_BATCH_S
+    stride.took(stride.count, 100 * APPLY_BATCH_S)  # now each takes longer
+    assert stride.count == APPLY_COUNT_MIN
     for _ in range(20):
         stride.took(stride.count, 0.0)
     assert stride.count == 16_384
 
 
 def test_few_entries_do_not_make_it_longer() -> None:
-    stride = Stride(16_384)
+    stride = ApplyBatchSizer(16_384)
     stride.took(3, 0.0)
-    assert stride.count == COUNT_LEAST
-    assert Stride(100).count == 100
+    assert stride.count == APPLY_COUNT_MIN
+    assert ApplyBatchSizer(100).count == 100
 
 
 def test_a_leader_on_the_same_machine_goes_ahead() -> None:
     replica = follower()
-    replica.hear(UNAPPLIED_MANY)
+    replica.hear(APPLY_BACKLOG_HIGH)
     replica.tick()
     first = replica.applied
     assert 1 < first < 5000
@@ -101,7 +107,7 @@ def test_one_elsewhere_is_not_waited_for() -> None:
         for member in committed.members
     ]
     replica.membership._stored.committed = msgspec.structs.replace(committed, members=tuple(moved))
-    replica.hear(UNAPPLIED_MANY)
+    replica.hear(APPLY_BACKLOG_HIGH)
     for _ in range(8):
         replica.tick()
     assert replica.applied == 5001

@@ -164,7 +164,7 @@ def test_nothing_of_a_snapshot_moves_the_commit_index_before_it_is_installed() -
     replica.append("b", 1, (0, 0))
     replica.append("b", 1, (1, 0), [(2, 1, b"\x10own"), (3, 1, b"\x10tail")], commit=2)
     replica.tick()
-    assert (replica.engine.commit_index(), replica.machine.applied_index) == (2, 2)
+    assert (replica.engine.commit_index, replica.machine.applied_index) == (2, 2)
     record = entry(90, 2, b"\x10first").record
     piece = {
         "type": "snapshot_piece",
@@ -182,7 +182,7 @@ def test_nothing_of_a_snapshot_moves_the_commit_index_before_it_is_installed() -
         end = {"type": "snapshot_end", "applied_index": 95, "crc": 1, "term": 2, "round": 1}
         replica.receive("c", {**end, "payload": record})
         replica.tick()
-    assert (replica.engine.commit_index(), replica.machine.applied_index) == (2, 2)
+    assert (replica.engine.commit_index, replica.machine.applied_index) == (2, 2)
     assert replica.log() == [(1, 0), (2, 1), (3, 1)]
 
 

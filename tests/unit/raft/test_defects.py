@@ -154,10 +154,10 @@ def test_5_the_leader_counts_itself_only_when_durable() -> None:
     last = ours.log()[-1][0]
     ours.reply("b", last + 1, success=True)
     ours.tick()
-    assert ours.engine.commit_index() < last
+    assert ours.engine.commit_index < last
     ours.sync()
     ours.tick()
-    assert ours.engine.commit_index() == last
+    assert ours.engine.commit_index == last
 
 
 class _Bomb:
@@ -276,7 +276,7 @@ def test_12_the_commit_index_is_clamped_to_what_is_verified() -> None:
     ours = OurReplica()
     ours.append("b", 1, (1, 0), TAIL)
     ours.append("c", 2, (2, 1), commit=100)  # matches up to 2; the rest is not verified
-    assert ours.engine.commit_index() == 2
+    assert ours.engine.commit_index == 2
     assert len(ours.log()) == 6
 
 
@@ -288,7 +288,7 @@ def test_14_a_restart_begins_at_the_applied_index() -> None:
     assert ours.machine.applied_index == 6
     ours.engine.restore(6)
     assert ours.get("raftLastApplied") == 6
-    assert ours.engine.commit_index() == 6
+    assert ours.engine.commit_index == 6
 
 
 def test_a_renamed_private_member_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -306,15 +306,15 @@ def test_another_version_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("name", pysyncobj_adapter.LIBRARY_FIELDS)
 def test_each_private_field_is_checked(name: str) -> None:
     ours = OurReplica()
-    delattr(ours.engine, f"_SyncObj{name}")
+    delattr(ours.engine, pysyncobj_adapter.LIBRARY_FIELDS[name])
     with pytest.raises(InvariantError, match="renamed"):
         pysyncobj_adapter.check_fields(ours.engine)
 
 
 def test_a_missing_override_would_be_noticed() -> None:
     """Every method that the engine overrides is one that the library has."""
-    from dledger.raft.engine import Engine
-
-    overridden = {name for name in vars(Engine) if name.startswith("_SyncObj__")}
+    adapter = vars(pysyncobj_adapter.SyncObjAdapter)
+    overridden = {n for n, value in adapter.items() if n.startswith("_SyncObj") and callable(value)}
     known = {f"_SyncObj{name}" for name in pysyncobj_adapter.LIBRARY_METHODS}
+    assert overridden
     assert overridden <= known

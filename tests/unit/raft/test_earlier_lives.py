@@ -10,7 +10,7 @@ import pytest
 
 from dledger.errors import DLedgerError
 from dledger.raft import engine
-from dledger.raft.engine import CatchUp
+from dledger.raft.engine import Engine
 from tests.support.one_replica import OurReplica
 from tests.support.raft_group import RaftGroup
 from tests.support.virtual_loop import run_virtual
@@ -20,7 +20,7 @@ def late_answers(replica: OurReplica, round_: int) -> list[dict[str, Any]]:
     """Answers of the present term, to what was sent in another."""
     of_snapshot = {"applied_index": 9, "position": 0, "first_index": 2}
     of_append = {"next_node_idx": 1, "success": False, "reset": False, "session": 0}
-    common = {"term": replica.engine.raft_term(), "round": round_}
+    common = {"term": replica.engine.current_term, "round": round_}
     return [
         {"type": "snapshot_reply", **common, **of_snapshot},
         {"type": "next_node_idx", **common, **of_append},
@@ -84,7 +84,7 @@ def test_a_late_answer_about_a_snapshot_confirms_no_read(
     Also where one side is of a release that knows nothing of this.
     """
     if older == "followers":
-        monkeypatch.setattr(CatchUp, "_round_of", lambda _self, message: message["round"])
+        monkeypatch.setattr(Engine, "_echoed_round", lambda _self, message: message["round"])
     elif older == "leader":
         monkeypatch.setattr(engine, "ROUNDS_PER_TERM", 0)
         monkeypatch.setattr(engine, "ROUNDS_PER_TERM", 0)

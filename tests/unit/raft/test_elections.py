@@ -39,7 +39,7 @@ def asked(replica: OurReplica, type_: str) -> list[Message]:
 
 
 def grant(replica: OurReplica, peer: str, **more: int) -> None:
-    term = replica.engine.raft_term()
+    term = replica.engine.current_term
     answer = {"term": term + 1, "current_term": term, "granted": True, **more}
     replica.receive(peer, {"type": "pre_vote_response", **answer})
 
@@ -48,7 +48,7 @@ def test_a_grant_counts_only_while_the_leader_is_silent() -> None:
     replica = follower_without_leader()
     replica.append("b", 1, (1, 0))
     grant(replica, "c")
-    assert replica.engine.raft_term() == 1
+    assert replica.engine.current_term == 1
     assert not asked(replica, "request_vote")
 
 
@@ -93,8 +93,8 @@ def test_a_pause_in_the_middle_of_a_proposal_does_no_harm(pause_s: float) -> Non
     clock.pause_s = pause_s
     replica.engine._clock = clock
     replica.propose(b"x")
-    assert replica.log()[-1] == (last + 1, replica.engine.raft_term())
-    assert replica.engine.raft_state() == LEADER
+    assert replica.log()[-1] == (last + 1, replica.engine.current_term)
+    assert replica.engine.role == LEADER
 
 
 def test_a_pre_vote_that_arrives_late_deposes_nobody() -> None:
@@ -193,9 +193,9 @@ def test_a_leader_that_dies_is_missed_as_soon_as_ever_after_a_pause(pause_s: flo
 def test_a_candidate_that_hears_a_leader_of_its_term_follows() -> None:
     replica = follower_without_leader()
     grant(replica, "c")
-    assert replica.engine.raft_state() == CANDIDATE
-    replica.append("c", replica.engine.raft_term(), (1, 0))
-    assert replica.engine.raft_state() == FOLLOWER
+    assert replica.engine.role == CANDIDATE
+    replica.append("c", replica.engine.current_term, (1, 0))
+    assert replica.engine.role == FOLLOWER
 
 
 def test_a_question_is_not_repeated_at_every_tick() -> None:

@@ -529,8 +529,8 @@ def test_who_lives_anew_still_counts_where_that_is_not_known_yet() -> None:
     for _ in range(20):
         replica.clock.advance(1.0)
         replica.tick()
-    assert replica.engine.raft_state() == FOLLOWER
-    assert replica.engine.raft_term() == 0
+    assert replica.engine.role == FOLLOWER
+    assert replica.engine.current_term == 0
 
 
 def test_a_leader_counts_who_lives_anew_as_before() -> None:
@@ -538,14 +538,14 @@ def test_a_leader_counts_who_lives_anew_as_before() -> None:
     replica.lead()
     replica.reply("b", replica.memory_log.last_index + 1, success=True)
     replica.tick()
-    committed = replica.engine.commit_index()
+    committed = replica.engine.commit_index
     assert committed == replica.memory_log.last_index
     meet_the_rebuilt(replica)
     assert not replica.engine.round_confirmed(replica.engine.begin_round())
     replica.propose(b"alone")
     replica.tick()
-    assert replica.engine.commit_index() == committed
-    assert replica.engine.raft_state() == FOLLOWER
+    assert replica.engine.commit_index == committed
+    assert replica.engine.role == FOLLOWER
 
 
 def test_a_connection_of_somebody_who_is_no_member_changes_nothing() -> None:
@@ -562,8 +562,8 @@ def test_who_does_not_vote_does_not_stand_for_election_either() -> None:
     replica.engine.peers_changed()
     replica.clock.advance(5.0)
     replica.tick()
-    assert replica.engine.raft_state() == FOLLOWER
-    assert replica.engine.raft_term() == 0
+    assert replica.engine.role == FOLLOWER
+    assert replica.engine.current_term == 0
 
 
 def test_a_single_voter_goes_on_while_more_is_being_written() -> None:
@@ -585,7 +585,7 @@ def test_a_single_voter_goes_on_while_more_is_being_written() -> None:
         replica.sync()
         replica.propose(b"%d" % number)  # written, not synced
         replica.tick()
-        assert replica.engine.commit_index() == replica.memory_log.durable_index >= durable
+        assert replica.engine.commit_index == replica.memory_log.durable_index >= durable
         assert replica.memory_log.durable_index < replica.memory_log.last_index
 
 
@@ -635,8 +635,8 @@ def test_nobody_leads_or_goes_on_by_members_that_its_disk_does_not_have(error: S
             replica.append("c", 2, (1, 0), [(2, 2, b"\x10x")])
         return
     replica.append("c", 2, (1, 0), [(2, 2, b"\x10x")])
-    replica.engine._SyncObj__onBecomeLeader()
-    assert replica.engine.raft_state() == FOLLOWER
+    replica.engine._become_leader()
+    assert replica.engine.role == FOLLOWER
     assert replica.log() == [(1, 0)]
 
 
@@ -644,10 +644,10 @@ class CountsByTheOldConfiguration(Engine):
     """What must not be: a change of the group does not change who counts."""
 
     def _members_changed(self) -> None:
-        before = set(self._SyncObj__otherNodes)
+        before = set(self.other_voters)
         super()._members_changed()
         if before:
-            self._SyncObj__otherNodes = before
+            self.other_voters = before
 
 
 @pytest.mark.parametrize("engine_class", [Engine, CountsByTheOldConfiguration])

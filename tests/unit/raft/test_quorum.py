@@ -48,11 +48,11 @@ def test_a_tick_costs_the_same_however_much_is_not_committed() -> None:
         replica = new_leader(uncommitted)
         replica.reply("b", uncommitted + 2, success=True)  # all but the first of the own term
         costs.append(calls(replica.tick))
-        assert replica.engine.commit_index() == 1
+        assert replica.engine.commit_index == 1
         replica.reply("b", uncommitted + 3, success=True)
         replica.engine._host.apply = lambda _entries: False  # type: ignore[method-assign]
         costs.append(calls(replica.tick))
-        assert replica.engine.commit_index() == uncommitted + 2
+        assert replica.engine.commit_index == uncommitted + 2
     assert costs[:2] == costs[2:]
 
 
@@ -68,7 +68,7 @@ def test_committed_is_what_a_majority_has(size: int) -> None:
         replica.tick()
         everybody = (5, *confirmed)
         agreed = [index for index in (3, 4, 5) if sum(has >= index for has in everybody) * 2 > size]
-        assert replica.engine.commit_index() == max(agreed)
+        assert replica.engine.commit_index == max(agreed)
 
 
 def test_losing_the_majority_is_a_warning_and_its_return_an_information(
