@@ -1,1 +1,1 @@
-"""One replica's disk: CommitLog segments and the LMDB state."""
+"""A replica's on-disk storage: the CommitLog and the LMDB state."""

@@ -1,4 +1,4 @@
-"""What log and state need of a disk on every system: durable names, small files, allocation."""
+"""Portable primitives for syncing, allocating and atomically replacing files."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from dledger.runtime.private_files import PRIVATE, make_folder
 from store.reserved_descriptors import SPARE
 
 NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-# Other things of which there may be too few for the moment, disk intact.
+# Transient shortages of descriptors or memory. They do not indicate a disk failure.
 SHORTAGE_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 _CANNOT_ALLOCATE_ERRNOS = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 _ZEROS = bytes(1 << 20)
 
 
 def open_file(path: Path, flags: int) -> int:
-    """Opens a file, with a spare descriptor if there is no other."""
+    """Open a file, using a reserved descriptor if the process has run out."""
     return SPARE.use(lambda: os.open(path, flags | os.O_CLOEXEC, PRIVATE))
 
 
 def sync_file(file: int) -> None:
-    """Makes content and length durable."""
+    """Make the file's content and length durable."""
     full = getattr(fcntl, "F_FULLFSYNC", None)
     if full is not None:
-        fcntl.fcntl(file, full)  # macOS, where fsync leaves it in the drive's cache
+        fcntl.fcntl(file, full)  # on macOS, fsync does not flush the drive's cache
     else:
         os.fdatasync(file)
 
 
 def sync_directory(path: Path) -> None:
-    """Makes the names in a directory durable."""
+    """Make the directory's entries durable."""
     directory = _open_directory(path)
     try:
         os.fsync(directory)
@@ -43,7 +43,7 @@ def sync_directory(path: Path) -> None:
 
 
 def allocate(file: int, size_bytes: int) -> None:
-    """Extends a file with zeros to at least this length, its space allocated."""
+    """Extend a file with zeros to at least `size_bytes` and allocate its blocks."""
     length = os.fstat(file).st_size
     if hasattr(os, "posix_fallocate") and size_bytes:
         try:
@@ -53,26 +53,27 @@ def allocate(file: int, size_bytes: int) -> None:
                 raise
         else:
             return
-    # macOS, and file systems that cannot: it has to be written.
+    # Fallback for macOS and for file systems without fallocate: write the zeros.
     while length < size_bytes:
         length += os.pwrite(file, _ZEROS[: size_bytes - length], length)
 
 
 def make_directory(path: Path) -> None:
-    """Creates a directory and its parents if missing. Durability: their names are synced."""
+    """Create a directory and any missing parents, and sync their directory entries."""
     path = path.absolute()
     missing = [level for level in (path, *path.parents) if not level.exists()]
     make_folder(path)
     for level in missing:
         sync_directory(level.parent)
     if not missing:
-        # Whoever made it may have died before the sync. Somebody else's parent may be unreadable.
+        # An earlier process may have crashed between mkdir and the sync, so sync again. The parent
+        # may belong to another user and be unreadable.
         with contextlib.suppress(PermissionError):
             sync_directory(path.parent)
 
 
 def write_file(path: Path, data: bytes) -> None:
-    """Writes a new file. Durability: its content is synced, its name is not."""
+    """Write a new file and sync its content, but not its directory entry."""
     file = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     with open(file, "wb") as stream:
         stream.write(data)
@@ -81,13 +82,13 @@ def write_file(path: Path, data: bytes) -> None:
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Replaces a file.
+    """Replace a file atomically.
 
     Raises:
-        OSError: The old content still stands.
-        DiskFailureError: It is not known which of the two would survive a loss of power.
+        OSError: The old content is still in place.
+        DiskFailureError: The directory sync failed. Either version may survive a power loss.
 
-    Durability: synced on return; after a crash it is the old or the new one.
+    Durability: synced on return. A crash leaves either the old or the new content.
     """
     temporary = path.with_name(path.name + ".new")
     directory = _open_directory(path.parent)

@@ -1,7 +1,7 @@
-"""Everything the CommitLog does to a disk, as a protocol, and the real thing.
+"""The file system interface of the CommitLog, and its operating system implementation.
 
-The protocol is small so that a simulated disk can stand in for the real one
-(`jepsen_tests.simulated_files`): it can then lose or reorder what was not synced.
+The interface is small so that tests can substitute a simulated disk
+(`jepsen_tests.simulated_files`) that loses or reorders unsynced writes.
 """
 
 from __future__ import annotations
@@ -25,100 +25,100 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Mapping(Protocol):
-    """A read-only window on a file that shows what is written to it."""
+    """A read-only memory mapping that reflects later writes to the file."""
 
     view: memoryview
 
     def release_pages(self) -> None:
-        """Gives the mapped pages back; the view stays valid and reads them again on demand."""
+        """Release the resident pages. The view stays valid and faults them in again."""
         ...
 
     def close(self) -> None:
-        """Unmaps, or leaves it to the last view that was handed out."""
+        """Unmap the file, at the latest when the last exported view is released."""
         ...
 
 
 class FileLock(Protocol):
-    """A held lock."""
+    """An acquired file lock."""
 
     def release(self) -> None:
-        """Gives the lock up."""
+        """Release the lock."""
         ...
 
 
 class FileSystem(Protocol):
-    """What the store needs of an operating system. Files are small integers.
+    """The file operations that the log uses. Open files are identified by integers.
 
-    Every method raises `OSError` when it fails. Only what its docstring calls synced survives a
-    loss of power.
+    Every method raises `OSError` on failure. A change survives a power loss only if the method's
+    docstring says that it is synced.
     """
 
     def make_directory(self, path: Path) -> None:
-        """Creates a directory and its parents if missing, and syncs their entries."""
+        """Create a directory and any missing parents, and sync their entries."""
         ...
 
     def list_directory(self, path: Path) -> list[str]:
-        """Returns the names in a directory, sorted."""
+        """Return the sorted names in a directory."""
         ...
 
     def create(self, path: Path, size_bytes: int) -> int:
-        """Creates a file of zeros with its space allocated; leaves nothing behind if it fails."""
+        """Create a preallocated, zero-filled file. Leave no file behind on failure."""
         ...
 
     def open(self, path: Path) -> int:
-        """Opens an existing file for reading and writing."""
+        """Open an existing file for reading and writing."""
         ...
 
     def close(self, file: int) -> None:
-        """Closes a file without syncing it."""
+        """Close a file without syncing it."""
         ...
 
     def size(self, file: int) -> int:
-        """Returns the file's length in bytes."""
+        """Return the file's length in bytes."""
         ...
 
     def allocate(self, file: int, size_bytes: int) -> None:
-        """Extends a file with zeros to at least this length, its space allocated."""
+        """Extend a file with zeros to at least `size_bytes` and allocate its blocks."""
         ...
 
     def write(self, file: int, position: int, buffers: Sequence[Buffer]) -> None:
-        """Writes all buffers one after the other; visible to readers and mappings at once."""
+        """Write the buffers contiguously. Readers and mappings see the data immediately."""
         ...
 
     def read(self, file: int, position: int, size_bytes: int) -> bytes:
-        """Returns up to `size_bytes` bytes; fewer only at the end of the file."""
+        """Read `size_bytes` bytes, or fewer at the end of the file."""
         ...
 
     def sync(self, file: int) -> None:
-        """Makes content and length durable. After a failure nothing is known."""
+        """Make content and length durable. After a failure, the on-disk state is unknown."""
         ...
 
     def truncate(self, file: int, size_bytes: int) -> None:
-        """Cuts the file; not durable before `sync`."""
+        """Truncate the file. Durable after `sync`."""
         ...
 
     def map(self, file: int, size_bytes: int) -> Mapping:
-        """Maps the first `size_bytes` bytes read-only. The file may be closed afterwards."""
+        """Map the first `size_bytes` bytes read-only. The file may be closed afterwards."""
         ...
 
     def rename(self, source: Path, target: Path) -> None:
-        """Renames within a directory, replacing; durable after `sync_directory`."""
+        """Rename within a directory, replacing `target`. Durable after `sync_directory`."""
         ...
 
     def remove(self, path: Path) -> None:
-        """Removes a file; durable after `sync_directory`."""
+        """Remove a file. Durable after `sync_directory`."""
         ...
 
     def sync_directory(self, path: Path) -> None:
-        """Makes the names in a directory durable."""
+        """Make the directory's entries durable."""
         ...
 
     def free_bytes(self, path: Path) -> int:
-        """Returns the space left for this user."""
+        """Return the free space available to this user."""
         ...
 
     def lock(self, path: Path) -> FileLock:
-        """Takes an exclusive lock or raises `DataDirectoryLockedError` at once."""
+        """Acquire an exclusive lock without blocking, or raise `DataDirectoryLockedError`."""
         ...
 
 
@@ -126,15 +126,15 @@ class OsFileSystem:
     """The operating system's file system."""
 
     def make_directory(self, path: Path) -> None:
-        """Creates a directory and its parents if missing, and syncs their entries."""
+        """Create a directory and any missing parents, and sync their entries."""
         durable_io.make_directory(path)
 
     def list_directory(self, path: Path) -> list[str]:
-        """Returns the names in a directory, sorted."""
+        """Return the sorted names in a directory."""
         return sorted(SPARE.use(lambda: os.listdir(path)))
 
     def create(self, path: Path, size_bytes: int) -> int:
-        """Creates a file of zeros with its space allocated; leaves nothing behind if it fails."""
+        """Create a preallocated, zero-filled file. Leave no file behind on failure."""
         file = durable_io.open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             self.allocate(file, size_bytes)
@@ -145,23 +145,23 @@ class OsFileSystem:
         return file
 
     def open(self, path: Path) -> int:
-        """Opens an existing file for reading and writing."""
+        """Open an existing file for reading and writing."""
         return durable_io.open_file(path, os.O_RDWR)
 
     def close(self, file: int) -> None:
-        """Closes a file without syncing it."""
+        """Close a file without syncing it."""
         os.close(file)
 
     def size(self, file: int) -> int:
-        """Returns the file's length in bytes."""
+        """Return the file's length in bytes."""
         return os.fstat(file).st_size
 
     def allocate(self, file: int, size_bytes: int) -> None:
-        """Extends a file with zeros to at least this length, its space allocated."""
+        """Extend a file with zeros to at least `size_bytes` and allocate its blocks."""
         durable_io.allocate(file, size_bytes)
 
     def write(self, file: int, position: int, buffers: Sequence[Buffer]) -> None:
-        """Writes all buffers one after the other; visible to readers and mappings at once."""
+        """Write the buffers contiguously. Readers and mappings see the data immediately."""
         total = sum(map(len, buffers))
         written = os.pwritev(file, buffers[:_IOV_MAX], position)
         if written != total:
@@ -177,40 +177,40 @@ class OsFileSystem:
             rest = rest[written:]
 
     def read(self, file: int, position: int, size_bytes: int) -> bytes:
-        """Returns up to `size_bytes` bytes; fewer only at the end of the file."""
+        """Read `size_bytes` bytes, or fewer at the end of the file."""
         return os.pread(file, size_bytes, position)
 
     def sync(self, file: int) -> None:
-        """Makes content and length durable."""
+        """Make content and length durable."""
         durable_io.sync_file(file)
 
     def truncate(self, file: int, size_bytes: int) -> None:
-        """Cuts the file; not durable before `sync`."""
+        """Truncate the file. Durable after `sync`."""
         os.ftruncate(file, size_bytes)
 
     def map(self, file: int, size_bytes: int) -> Mapping:
-        """Maps the first `size_bytes` bytes read-only. The file may be closed afterwards."""
+        """Map the first `size_bytes` bytes read-only. The file may be closed afterwards."""
         return _OsMapping(file, size_bytes)
 
     def rename(self, source: Path, target: Path) -> None:
-        """Renames within a directory, replacing; durable after `sync_directory`."""
+        """Rename within a directory, replacing `target`. Durable after `sync_directory`."""
         os.replace(source, target)
 
     def remove(self, path: Path) -> None:
-        """Removes a file; durable after `sync_directory`."""
+        """Remove a file. Durable after `sync_directory`."""
         os.unlink(path)
 
     def sync_directory(self, path: Path) -> None:
-        """Makes the names in a directory durable."""
+        """Make the directory's entries durable."""
         durable_io.sync_directory(path)
 
     def free_bytes(self, path: Path) -> int:
-        """Returns the space left for this user."""
+        """Return the free space available to this user."""
         facts = os.statvfs(path)
         return facts.f_bavail * facts.f_frsize
 
     def lock(self, path: Path) -> FileLock:
-        """Takes an exclusive lock or raises `DataDirectoryLockedError` at once."""
+        """Acquire an exclusive lock without blocking, or raise `DataDirectoryLockedError`."""
         return _OsFileLock(path)
 
 
@@ -220,13 +220,13 @@ class _OsMapping:
         self.view = memoryview(self._map)
 
     def release_pages(self) -> None:
-        # For a shared file mapping this drops page table entries only: the page cache keeps the
-        # data and views that were handed out fault it in again.
+        # On a shared file mapping, this only drops page table entries. The data stays in the page
+        # cache, and exported views fault it in again.
         self._map.madvise(mmap.MADV_DONTNEED)
 
     def close(self) -> None:
-        # A view that is still in somebody's hands keeps the memory mapped; the interpreter unmaps
-        # it when the last one goes.
+        # An exported view keeps the memory mapped. The interpreter unmaps it when the last view is
+        # released.
         with contextlib.suppress(BufferError):
             self.view.release()
             self._map.close()
@@ -245,7 +245,7 @@ class _OsFileLock:
             raise DataDirectoryLockedError(
                 f"data directory {path.parent} is in use by another process (pid {owner})"
             ) from error
-        # The pid is for people only, so a full disk must not keep the replica from starting.
+        # The pid is only informational, so a full disk must not prevent the start.
         with contextlib.suppress(OSError):
             os.ftruncate(self._file, 0)
             os.pwrite(self._file, f"{os.getpid()}\n".encode("ascii"), 0)

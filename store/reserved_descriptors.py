@@ -1,4 +1,4 @@
-"""Descriptors kept back for the store, so that connections that take all others cannot stop it."""
+"""A reserve of file descriptors, so that a flood of connections cannot starve the store."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Final, TypeVar
 
 T = TypeVar("T")
 
-# A new segment takes one for long, each mapped one and its index two.
+# A new segment keeps one descriptor open. A mapped segment and its index keep two.
 COUNT: Final = 32
 _TOO_MANY: Final = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class SpareDescriptors:
-    """Open files of no use but to be closed when another one is needed. Any thread."""
+    """Placeholder descriptors that are closed when the process runs out. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -24,7 +24,7 @@ class SpareDescriptors:
         self._wanted = 0
 
     def keep(self, count: int = COUNT) -> None:
-        """Begins to hold so many; fewer where there are not so many. 0 lets go of them."""
+        """Reserve `count` descriptors, or as many as are available. 0 releases them all."""
         with self._lock:
             self._wanted = count
             while len(self._held) > count:
@@ -32,7 +32,7 @@ class SpareDescriptors:
             self._refill()
 
     def use(self, operation: Callable[[], T]) -> T:
-        """Runs what opens a file, again and again as long as there is a descriptor to give up."""
+        """Call `operation`, releasing a descriptor and retrying on each EMFILE or ENFILE."""
         while True:
             try:
                 result = operation()
@@ -52,7 +52,7 @@ class SpareDescriptors:
             try:
                 self._held.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
             except OSError:
-                return  # the next time, then
+                return  # the next successful `use` tries again
 
 
-SPARE: Final = SpareDescriptors()  # one, as the limit is the process's
+SPARE: Final = SpareDescriptors()  # global, like the descriptor limit

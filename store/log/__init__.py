@@ -1,6 +1,6 @@
-"""The CommitLog: segment files, how they are synced, and how they are opened again.
+"""The CommitLog: segment files, group commit and crash recovery.
 
-These files are what is synced before an acknowledgement: each replica confirms as much as
-`group_commit` has synced, and a majority has to confirm (`flush = "async"` confirms before the
-sync). The state is made from them and never synced.
+A write is acknowledged once a majority of replicas has synced it to these files (`group_commit`).
+With `flush = "async"`, a replica confirms before the sync. The LMDB state is derived from the log
+and is not synced before an acknowledgement.
 """

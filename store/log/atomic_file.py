@@ -1,7 +1,7 @@
-"""Small files that are replaced in one step, also when the disk is full.
+"""Atomic replacement of small files that also works on a full disk.
 
-New content is written to a spare file that takes the old one's place. The spare is kept ready with
-its space allocated, so that a replica with a full disk can still vote and lead, and serve reads.
+New content is written to a preallocated spare file, which is then renamed over the old file. A
+replica with a full disk can therefore still vote, become leader and serve reads.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from store.filesystem import FileSystem
 
 
 def read_file(fs: FileSystem, path: Path, bytes_max: int) -> bytes | None:
-    """Returns the first bytes of a file, None if there is none."""
+    """Return the first `bytes_max` bytes of a file, or None if it does not exist."""
     if path.name not in fs.list_directory(path.parent):
         return None
     file = fs.open(path)
@@ -25,17 +25,17 @@ def read_file(fs: FileSystem, path: Path, bytes_max: int) -> bytes | None:
 
 
 def replace_file(fs: FileSystem, path: Path, data: bytes, capacity_bytes: int) -> None:
-    """Replaces the content of a file. What lies behind `data` in it means nothing.
+    """Replace a file's content atomically. The bytes after `data` are undefined.
 
     Args:
-        fs: The disk.
-        path: The file; its spare is called the same with `.spare`.
-        data: At most `capacity_bytes` long.
-        capacity_bytes: What the spare keeps allocated.
+        fs: The file system.
+        path: The file. Its spare has the same name plus `.spare`.
+        data: The new content, at most `capacity_bytes` long.
+        capacity_bytes: Preallocated size of the spare.
 
     Raises:
-        OSError: The old content still stands.
-        DiskFailureError: It is not known which of the two would survive a loss of power.
+        OSError: The old content is still in place.
+        DiskFailureError: The directory sync failed. Either version may survive a power loss.
 
     Durability: synced on return.
     """
@@ -45,15 +45,18 @@ def replace_file(fs: FileSystem, path: Path, data: bytes, capacity_bytes: int) -
     except FileNotFoundError:
         file = fs.create(spare, capacity_bytes)
     try:
-        fs.allocate(file, capacity_bytes)  # its creation may have been cut short
+        fs.allocate(file, capacity_bytes)  # a crash may have interrupted its creation
         fs.write(file, 0, [data])
         fs.sync(file)
     finally:
         fs.close(file)
+    # The content is synced before the rename. Otherwise a power loss could persist the new name
+    # with stale content.
     fs.rename(spare, path)
     try:
         fs.sync_directory(path.parent)
     except OSError as error:
         raise DiskFailureError(f"the new {path.name} could not be made durable: {error}") from error
+    # Prepare the next spare now, while the blocks of the replaced file are still free.
     with contextlib.suppress(OSError):
         fs.close(fs.create(spare, capacity_bytes))

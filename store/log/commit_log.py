@@ -1,18 +1,17 @@
-"""The CommitLog: one replica's Raft log and message store, in segment files.
+"""The CommitLog: a replica's Raft log and message store, kept in segment files.
 
-Writes happen on the event loop, into the page cache; one sync at a time makes durable all that has
-gathered (`store.log.group_commit`). Reads of the newest records come from memory, older
-ones from read-only mappings. Memory and opening time do not depend on the length of the log. How a
-log is opened after a crash, and what counts as damage, is told in `store.log.recovery`; the layout
-of each file in its own module.
+The event loop writes records to the page cache. A worker thread makes them durable, covering many
+writes with each sync (`store.log.group_commit`). The newest records are read from the tail cache
+and older ones from read-only mappings. Opening a log scans only the segments that reach above the
+durable mark (`store.log.recovery`).
 
-The segment that a log is written to, and the change to the next one.
+Invariants:
 
-Dropping the oldest segments of a log.
-
-Whether a log may still be written, and what its disk's errors mean for it.
-
-What the metrics read from a CommitLog.
+* Indexes and physical offsets are contiguous, and terms never decrease.
+* Only the last segment is written to, and only the last segment can be empty.
+* Space is allocated before a record is written, so a full disk rejects an append without
+  changing the log.
+* A failed write or sync is permanent: the log accepts no further writes.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ logger = logging.getLogger(__name__)
 
 
 class LogHealth:
-    """Turns errors of the disk into ours; all but a lack of space stop the log for good."""
+    """Classifier of disk errors: a resource shortage is transient, anything else is fatal."""
 
     def __init__(self, directory: Path, group: GroupCommit) -> None:
         self._directory = directory
@@ -74,11 +73,11 @@ class LogHealth:
         self.is_closed = False
 
     def check(self) -> None:
-        """Raises why the log cannot be written, if it cannot.
+        """Raise if the log is not writable.
 
         Raises:
-            StoreClosedError: It is closed.
-            DiskFailureError: It has failed.
+            StoreClosedError: The log is closed.
+            DiskFailureError: The log has failed.
         """
         if self.is_closed:
             raise StoreClosedError("the log is closed")
@@ -86,20 +85,20 @@ class LogHealth:
             raise self._group.failure
 
     def fail(self, what: str, error: OSError) -> StoreError:
-        """Stops the log for good; returns what to raise."""
+        """Mark the log as permanently failed and return the error to raise."""
         failure = DiskFailureError(f"{what} of the log failed: {error}; the replica must stop")
         self._group.fail(failure)
         return failure
 
     def space_error(self, error: OSError, size_bytes: int) -> StoreError:
-        """Returns what to raise when a file could not be made or enlarged."""
+        """Return the error to raise after a failure to create or extend a file."""
         if error.errno in NO_SPACE_ERRNOS or error.errno in SHORTAGE_ERRNOS:
             return DiskFullError(f"no room for {size_bytes} bytes in {self._directory}: {error}")
         return self.fail("creation of a file", error)
 
     @contextlib.contextmanager
     def fatal_errors(self, what: str) -> Iterator[None]:
-        """Around what must not fail half-way: any error of the disk stops the log."""
+        """Fail the log on any `OSError` in the block, which may have left a partial change."""
         try:
             yield
         except OSError as error:
@@ -107,10 +106,12 @@ class LogHealth:
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[None]:
-        """Around the replacement of a small file, which either happens or changes nothing."""
+        """Translate the errors of an atomic file replacement in the block."""
         try:
             yield
         except DiskFailureError as error:
+            # The rename may or may not be durable, so the replica cannot know which vote or
+            # membership it would restart with.
             self._group.fail(error)
             raise
         except OSError as error:
@@ -118,7 +119,7 @@ class LogHealth:
 
 
 class ActiveSegment:
-    """Where the next record goes: room for it is allocated before it is written."""
+    """The writable end of the log: allocates space, writes records and rolls segments."""
 
     def __init__(
         self,
@@ -130,17 +131,7 @@ class ActiveSegment:
         segments: list[Segment],
         reader: LogReader,
     ) -> None:
-        """Begins without a segment.
-
-        Args:
-            fs: The disk.
-            directory: Of the log.
-            config: Sizes.
-            group: Seals the segments that are left.
-            health: Is told of errors.
-            segments: The log's; new ones are added at the end.
-            reader: Of the same segments.
-        """
+        """Initialize the writer. `segments` is shared with the log and grows on each roll."""
         self._fs = fs
         self._directory = directory
         self._config = config
@@ -155,7 +146,7 @@ class ActiveSegment:
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether little more can be written: no new segment can be made, and this one ends."""
+        """Whether this segment is almost full and the disk has no space for another."""
         active = self.segment
         if active is not None and self._has_room(active, self._headroom_bytes):
             return False
@@ -168,10 +159,10 @@ class ActiveSegment:
         return False
 
     def reserve(self, size_bytes: int, base: int) -> None:
-        """Makes room for one write; see `CommitLog.reserve`.
+        """Allocate space for one write. See `CommitLog.reserve`.
 
         Args:
-            size_bytes: Of records, headers included.
+            size_bytes: Total size of the records, including headers.
             base: Physical offset at which a new segment would begin.
         """
         self._health.check()
@@ -186,17 +177,17 @@ class ActiveSegment:
                 raise
 
     def room(self, size_bytes: int, base: int) -> Segment:
-        """Returns the segment that the next write goes to. Arguments and errors as `reserve`."""
+        """Call `reserve` and return the segment that receives the next write."""
         self.reserve(size_bytes, base)
         if self.segment is None:
             raise StoreClosedError("the log has no segment")
         return self.segment
 
     def write(self, buffers: Sequence[Buffer]) -> None:
-        """Writes behind what the segment holds; `room` was called for it.
+        """Write at the end of the segment, into space that the caller has reserved.
 
         Raises:
-            DiskFailureError: The log has failed for good.
+            DiskFailureError: The write failed, and the log has failed permanently.
         """
         active = self.segment
         if active is None or active.file is None:
@@ -207,7 +198,8 @@ class ActiveSegment:
         try:
             self._fs.write(active.file, active.length, buffers)
         except OSError as error:
-            # Not even a full disk is expected here: the space was allocated.
+            # The space was preallocated, so even ENOSPC is fatal here. Part of a record may have
+            # been written. Recovery truncates it as a torn tail.
             raise self._health.fail("write", error) from error
 
     @staticmethod
@@ -215,7 +207,7 @@ class ActiveSegment:
         return segment.length + size_bytes <= segment.capacity
 
     def _roll(self, needed: int, base: int) -> None:
-        """Begins a new segment with room for this many bytes."""
+        """Start a new segment with a capacity of at least `needed` bytes."""
         active = self.segment
         try:
             capacity = choose_capacity(self._fs, self._directory, self._config, needed)
@@ -229,6 +221,8 @@ class ActiveSegment:
             file = self._fs.create(path, capacity)
         except OSError as error:
             raise self._health.space_error(error, capacity) from error
+        # Syncing a file does not persist its directory entry. Without a directory sync, a power
+        # loss could drop the new segment together with its confirmed records.
         self._group.note_names_changed()
         if active is not None and active.file is not None:
             seal_file, active.file = active.file, None
@@ -242,7 +236,7 @@ class ActiveSegment:
         logger.info("segment rolled base_offset=%d capacity_bytes=%d", base, capacity)
 
     def _extend(self, active: Segment, capacity: int) -> None:
-        """Enlarges an empty segment: a second one cannot begin at the same offset."""
+        """Grow an empty segment instead of rolling: two segments cannot share a base offset."""
         if active.file is None:
             raise StoreClosedError("the log has no segment")
         try:
@@ -256,13 +250,14 @@ class ActiveSegment:
 def droppable(
     segments: Sequence[Segment], *, physical_offset: int, index_max: int, synced_offset: int
 ) -> int:
-    """Returns how many segments, from the oldest, may be dropped.
+    """Return how many of the oldest segments can be deleted.
 
     Args:
-        segments: All of them in order; the last one is open for appending and always stays.
-        physical_offset: What lies at or behind it stays.
-        index_max: The entry with this index and all newer ones stay.
-        synced_offset: A segment that is not wholly synced, and thereby sealed, stays.
+        segments: All segments in order. The last is the active segment and is always kept.
+        physical_offset: Keep all bytes from this offset on.
+        index_max: Keep all entries from this index on.
+        synced_offset: Keep segments that end above this offset. The sync worker may still be
+            sealing them.
     """
     limit = min(physical_offset, synced_offset)
     count = 0
@@ -274,7 +269,7 @@ def droppable(
 
 
 class FrontRemoval:
-    """Segments that the log has let go of; `run` removes their files."""
+    """Segments that were detached from the log and whose files `run` deletes."""
 
     def __init__(self, fs: FileSystem, directory: Path, segments: Sequence[SegmentFacts]) -> None:
         self.segments = segments
@@ -282,12 +277,14 @@ class FrontRemoval:
         self._directory = directory
 
     def run(self) -> None:
-        """Removes the files, the oldest first. On any thread; blocks for as long as that takes.
+        """Delete the files, oldest first. Blocks, and may be called on any thread.
 
-        Each removal is durable before the next: a power cut in between must not leave a gap.
+        Each deletion is synced before the next. Otherwise a power loss could bring back an older
+        segment without its successor, and recovery would report the gap as corruption.
 
         Raises:
-            OSError: The disk failed. What is left is found, and dropped again, later.
+            OSError: The disk failed. The next open finds the remaining files, and retention
+                deletes them again.
         """
         for segment in self.segments:
             remove_segment(self._fs, self._directory, segment.base)
@@ -296,7 +293,7 @@ class FrontRemoval:
 
 @dataclass(frozen=True, kw_only=True)
 class CommitLogStatistics:
-    """A snapshot of the log's numbers."""
+    """A point-in-time view of the log's metrics."""
 
     first_index: int
     last_index: int
@@ -317,9 +314,9 @@ LOCK_NAME = "LOCK"
 
 
 class CommitLog:
-    """One replica's log. Satisfies `dledger.raft`'s `LogStorage`.
+    """A replica's log. Implements the `LogStorage` protocol of `dledger.raft`.
 
-    Concurrency: everything belongs to one thread, the event loop's.
+    Create instances with `open`. Not thread-safe: call all methods on the event loop.
     """
 
     record_header_bytes = HEADER_BYTES
@@ -333,7 +330,6 @@ class CommitLog:
         mark: DurableMark,
         lock: FileLock,
     ) -> None:
-        """Use `open`."""
         self._directory = directory
         self._config = config
         self._fs = fs
@@ -363,22 +359,23 @@ class CommitLog:
         sync_worker: SyncWorker | None = None,
         clock: Clock | None = None,
     ) -> CommitLog:
-        """Opens the log in a directory of its own, creating it if missing.
+        """Open the log, creating it if necessary, and run crash recovery.
 
         Args:
-            directory: Holds nothing else.
-            config: Defaults if None.
-            fs: The operating system's if None.
-            sync_worker: A thread if None.
-            clock: For statistics only.
+            directory: A directory used only by this log.
+            config: The settings, or None for the defaults.
+            fs: The file system, or None for the operating system's.
+            sync_worker: The worker that runs syncs, or None for a thread.
+            clock: Times the syncs and paces the syncs of the durable mark.
 
         Raises:
-            DataDirectoryLockedError: Another process has it open.
-            CorruptRecordError: The log is damaged; see `store.log.recovery`. Nothing was changed.
-            DiskFullError: No room even for the first small files.
-            DiskFailureError: The disk failed, or the directory cannot be used.
+            DataDirectoryLockedError: Another process has the log open.
+            CorruptRecordError: The log is damaged (see `store.log.recovery`). No segment was
+                changed.
+            DiskFullError: There is no space for the metadata files.
+            DiskFailureError: The disk failed, or the directory is unusable.
 
-        Durability: everything the opened log holds is synced.
+        Durability: every entry in the returned log is synced.
 
         Cost: reads the newest segment.
         """
@@ -394,13 +391,16 @@ class CommitLog:
                 stack.callback(lock.release)
                 mark = DurableMark.open(fs, directory)
                 stack.callback(mark.close)
-                # What is found is built upon from here, so it must be durable first, names too:
-                # the last process may have died between a change and its sync.
+                # The previous process may have crashed between a rename and the directory sync.
+                # Sync first, so that a power loss cannot undo a vote or a segment that this process
+                # has already relied on.
                 fs.sync_directory(directory)
                 stored = load_vote(fs, directory)
                 members = load_members(fs, directory)
                 found = recovery.open_log(fs, directory, config, mark)
                 vote = settle_vote(fs, directory, stored, found.last_term)
+                # Give a new log a valid mark. Without one, recovery would report a torn first write
+                # as corruption if a later record happened to reach the disk.
                 if mark.offset is None:
                     mark.lower_to(0)
             except OSError as error:
@@ -437,58 +437,58 @@ class CommitLog:
         self._vote = vote
         self._members = members
 
-    # --- where the log begins and ends ----------------------------------------------------------
+    # --- bounds ---------------------------------------------------------------------------------
 
     @property
     def first_index(self) -> int:
-        """Returns the index of the oldest entry; 1 if there is none."""
+        """The index of the oldest entry, or 1 if the log is empty."""
         return self._reader.first_index
 
     @property
     def last_index(self) -> int:
-        """Returns the index of the newest entry, written; 0 if there is none."""
+        """The index of the newest entry, synced or not, or 0 if the log is empty."""
         return self._last_index
 
     @property
     def last_term(self) -> int:
-        """Returns the term of the newest entry; 0 if there is none."""
+        """The term of the newest entry, or 0 if the log is empty."""
         return self._last_term
 
     @property
     def durable_index(self) -> int:
-        """Returns up to where entries may be acknowledged: synced, or written if flush="async"."""
+        """The highest index that may be acknowledged: synced, or written if flush="async"."""
         return self._group.durable_index
 
     @property
     def synced_index(self) -> int:
-        """Returns up to where entries are on disk, also if flush="async"."""
+        """The highest index that is synced to disk, in either flush mode."""
         return self._group.synced_index
 
     @property
     def offset_min(self) -> int:
-        """Returns the physical offset of the oldest byte."""
+        """The physical offset of the oldest byte."""
         return self._reader.offset_min
 
     @property
     def offset_end(self) -> int:
-        """Returns the physical offset at which the next record will begin."""
+        """The physical offset at which the next record will begin."""
         return self._offset_end
 
     @property
     def size_bytes(self) -> int:
-        """Returns the bytes of all records held."""
+        """The total size of all records in the log."""
         return self._offset_end - self.offset_min
 
     @property
     def failure(self) -> StoreError | None:
-        """Returns why the log has stopped for good, or None."""
+        """The error that permanently failed the log, or None."""
         return self._group.failure
 
     # --- writing --------------------------------------------------------------------------------
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether there is room for little more than what is on its way already.
+        """Whether the remaining space covers little more than the entries in flight.
 
         Raises:
             DiskFailureError: The log has failed.
@@ -496,25 +496,25 @@ class CommitLog:
         return self._active.is_nearly_full
 
     def reserve(self, size_bytes: int) -> None:
-        """Makes room for one write of this many record bytes, headers included.
+        """Allocate space for one write of `size_bytes`, including record headers.
 
-        Records of less than `TINY_RECORD_BYTES` may also use a margin that is kept for the no-ops
-        of leaders when the disk is full.
+        When the disk is full, writes of up to `TINY_RECORD_BYTES` may use a margin that is reserved
+        for the no-op entries of new leaders.
 
         Raises:
-            DiskFullError: There is no room. Nothing has changed; try again later.
+            DiskFullError: There is no space. The log is unchanged, and the call can be retried.
             DiskFailureError: The log has failed.
         """
         self._active.reserve(size_bytes, self._offset_end)
 
     def append(self, index: int, term: int, body: bytes | bytearray | memoryview) -> None:
-        """Appends the entry that follows the newest one.
+        """Append one entry to the end of the log.
 
         Raises:
-            DiskFullError: There is no room. Nothing has changed.
-            DiskFailureError: The write failed; the log has failed for good.
+            DiskFullError: There is no space. The log is unchanged.
+            DiskFailureError: The write failed, and the log has failed permanently.
 
-        Durability: written on return; synced after `request_sync`, see `durable_index`.
+        Durability: in the page cache on return. Call `request_sync` and watch `durable_index`.
         """
         record_bytes = HEADER_BYTES + len(body)
         invariant(
@@ -523,7 +523,9 @@ class CommitLog:
             index=index,
             last_index=self._last_index,
         )
-        invariant(term >= self._last_term, "term goes back", term=term, last=self._last_term)
+        invariant(
+            term >= self._last_term, "term must not decrease", term=term, last=self._last_term
+        )
         invariant(record_bytes <= self._config.record_bytes_max, "record too large", n=record_bytes)
         segment = self._active.room(record_bytes, self._offset_end)
         offset = self._offset_end
@@ -535,22 +537,24 @@ class CommitLog:
         self._cache.add(LogEntry(index, term, memoryview(record)[HEADER_BYTES:], record), offset)
 
     def append_records(self, entries: Sequence[LogEntry]) -> None:
-        """Appends records as they came from the leader, in one write.
+        """Append records received from the leader, unchanged and in one write.
 
         Args:
-            entries: From `decode_records`: consecutive, the first following the newest entry. They
-                are kept, and so is the memory that they are views of: it must not change.
+            entries: Consecutive entries from `decode_records` that continue the log. The tail
+                cache retains them, so their underlying buffer must not be modified.
 
         Raises:
-            DiskFullError: There is no room. Nothing has changed.
-            DiskFailureError: The write failed; the log has failed for good.
-            InvariantError: They do not belong here: index, term or physical offset differ.
+            DiskFullError: There is no space. The log is unchanged.
+            DiskFailureError: The write failed, and the log has failed permanently.
+            InvariantError: An index, term or physical offset does not continue the log.
 
-        Durability: as `append`.
+        Durability: as for `append`.
         """
         if not entries:
             return
         index, term, offset = self._last_index, self._last_term, self._offset_end
+        # Invariant: an entry has the same physical offset on every replica, because the replicated
+        # indexes contain that offset. Check all entries before writing any.
         for entry, stamped in zip(entries, stamped_offsets(entries), strict=True):
             invariant(
                 stamped == offset
@@ -575,33 +579,37 @@ class CommitLog:
         self._last_index, self._last_term, self._offset_end = index, term, offset
 
     def decode_records(self, data: memoryview) -> list[LogEntry]:
-        """Returns the entries in bytes that a peer has sent, as views of them.
+        """Decode records received from a peer. The entries are views of `data`.
 
         Raises:
-            RemoteProtocolError: The bytes are not whole, valid, consecutive records.
+            RemoteProtocolError: The records are incomplete, invalid or not consecutive.
         """
         return decode_records(data, self._config.record_bytes_max)
 
     def truncate_from(self, index: int) -> None:
-        """Drops this entry and all newer ones; nothing if it is beyond the end.
+        """Delete all entries from `index` on. Do nothing if `index` is past the end.
+
+        Blocks the event loop for a few syncs. Raft truncates only after a leader change.
 
         Raises:
-            DiskFailureError: The log has failed for good.
+            DiskFailureError: The log has failed permanently.
 
-        Durability: on return the dropped entries can never come back, and all others are synced.
-
-        Concurrency: blocks the loop for a few syncs. It happens when leaders change.
+        Durability: on return, no crash can restore the deleted entries, and the rest are synced.
         """
         self._health.check()
         if index > self._last_index:
             return
         invariant(index >= self.first_index, "truncating below the first entry", index=index)
         self._settle()
+        # The sync above has left the worker idle, so it can neither raise the mark nor use a
+        # descriptor that the truncation closes.
         target = self._reader.segment_of_index(index)
         offset = target.base + target.bounds(index)[0]
         term = self.term_at(index - 1)
         with self._health.fatal_errors("truncation"):
-            # Lowered first: else a crash in between would look like loss of synced records.
+            # Invariant: the mark never exceeds the end of the log, so lower it first. In the other
+            # order, a crash between the steps would leave a log that ends below its mark, which
+            # recovery reports as corruption.
             self._mark.lower_to(offset)
             self._drop_after(target)
             target.cut(index)
@@ -615,14 +623,14 @@ class CommitLog:
         logger.info("log truncated last_index=%d offset_end=%d", self._last_index, offset)
 
     def reset_to(self, record: bytes) -> None:
-        """Replaces the whole log by one that begins with this record. Term and vote stay.
+        """Replace the whole log with one that contains only `record`. Keep term and vote.
+
+        Blocks the event loop while the segment files are deleted.
 
         Raises:
-            DiskFailureError: The log has failed for good; so also if the disk is full.
+            DiskFailureError: The log has failed permanently. A full disk is also fatal here.
 
-        Durability: synced on return; interrupted, it must be done again: see `log_reset`.
-
-        Concurrency: blocks the loop for as long as removing the files takes.
+        Durability: synced on return. An interrupted reset must be repeated (`store.log.reset`).
         """
         self._health.check()
         self._settle()
@@ -642,19 +650,19 @@ class CommitLog:
         logger.info("log replaced %s", self)
 
     def segments(self) -> list[SegmentFacts]:
-        """Returns where the sealed segments lie, the oldest first."""
+        """Return the ranges of all segments except the active one, oldest first."""
         return [segment.facts() for segment in self._segments[:-1]]
 
     def release_front(self, physical_offset: int, index_max: int) -> FrontRemoval | None:
-        """Lets go of whole segments at the front; their files are removed by the result's `run`.
+        """Detach the oldest segments from the log, without deleting their files yet.
 
         Args:
-            physical_offset: Everything from here on stays.
-            index_max: The entry with this index and all newer ones stay.
+            physical_offset: Keep all bytes from this offset on.
+            index_max: Keep all entries from this index on.
 
         Returns:
-            What is to be removed, None if nothing is. Until it has run, or if the process dies
-            before, the segments are found again at the next opening.
+            The pending deletion, or None if no segment qualifies. If the process exits before the
+            deletion has run, the segments reappear at the next open.
         """
         self._health.check()
         count = droppable(
@@ -683,6 +691,8 @@ class CommitLog:
         for segment in reversed(self._segments[place + 1 :]):
             segment.close()
             recovery.remove_segment(self._fs, self._directory, segment.base)
+        # Persist the deletions before the target is truncated and appended to. Otherwise a power
+        # loss could restore an old segment that overlaps newly confirmed records.
         if place + 1 < len(self._segments):
             self._fs.sync_directory(self._directory)
         del self._segments[place + 1 :]
@@ -690,49 +700,47 @@ class CommitLog:
     # --- durability -----------------------------------------------------------------------------
 
     def request_sync(self) -> None:
-        """Tells the sync worker that there is something to sync. Cheap; call it once a turn.
+        """Schedule a sync of all appended entries. Cheap: call it once per loop iteration.
 
-        Concurrency: on the event loop, which then receives the subscribers' callbacks.
+        Call on the event loop, which then also runs the subscribers' callbacks.
         """
         active = self._active.segment
         if active is not None and not self._health.is_closed:
             self._group.request(self._last_index, self._offset_end, active.file)
 
     def sync(self) -> None:
-        """Syncs everything, here and now; for tools, tests and shutdown.
+        """Sync all appended entries and block until done. For tools, tests and shutdown.
 
         Raises:
-            DiskFailureError: The log has failed for good.
-
-        Durability: everything written is synced on return.
+            DiskFailureError: The log has failed permanently.
         """
         self._health.check()
         self._settle()
 
     def subscribe_durable(self, callback: Callable[[int], None]) -> None:
-        """Calls back on the loop with the new `durable_index` whenever it has risen."""
+        """Register a callback that runs on the event loop when `durable_index` advances."""
         self._group.subscribe_durable(callback)
 
     def subscribe_failure(self, callback: Callable[[StoreError], None]) -> None:
-        """Calls back once when a write or sync has failed: the replica must stop."""
+        """Register a callback that runs once if the log fails. The replica must then stop."""
         self._group.subscribe_failure(callback)
 
     @property
     def term(self) -> int:
-        """Returns the stored term."""
+        """The persisted Raft term."""
         return self._vote.term
 
     @property
     def voted_for(self) -> str | None:
-        """Returns whom this replica voted for in `term`."""
+        """The candidate that this replica voted for in `term`, or None."""
         return self._vote.voted_for
 
     def save_vote(self, term: int, voted_for: str | None) -> None:
-        """Stores term and vote.
+        """Persist the term and the vote.
 
         Raises:
-            DiskFullError: Nothing has changed.
-            DiskFailureError: The log has failed for good.
+            DiskFullError: The previous vote is still in place.
+            DiskFailureError: The log has failed permanently.
 
         Durability: synced on return.
         """
@@ -746,11 +754,11 @@ class CommitLog:
 
     @property
     def members(self) -> bytes | None:
-        """Returns what `save_members` stored last; None if nothing ever was."""
+        """The content last passed to `save_members`, or None."""
         return self._members
 
     def save_members(self, content: bytes) -> None:
-        """Stores who belongs to the group. Errors and durability as `save_vote`."""
+        """Persist the Raft membership. Errors and durability are as for `save_vote`."""
         self._health.check()
         with self._health.replacing():
             save_members(self._fs, self._directory, content)
@@ -764,61 +772,60 @@ class CommitLog:
     # --- reading --------------------------------------------------------------------------------
 
     def term_at(self, index: int) -> int | None:
-        """Returns the term of an entry, or None if it is not held."""
+        """Return the term of an entry, or None if the entry is not in the log."""
         if index == self._last_index and index:
             return self._last_term
         return self._reader.term_at(index)
 
     def read_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
-        """Returns consecutive entries from `first`, at least one if it is held, else none.
+        """Return consecutive entries from `first`, or none if `first` is not in the log.
 
         Args:
-            first: Log index.
-            count_max: At least 1.
-            bytes_max: Of records; the first is returned even if it is larger.
+            first: Log index of the first entry.
+            count_max: Maximum number of entries, at least 1.
+            bytes_max: Limit on the total record size. The first entry may exceed it.
 
         Returns:
-            Views of memory or of mapped files, valid until the entries are truncated.
+            Views of the tail cache or of a mapped file, valid until the entries are truncated.
 
         Raises:
-            CorruptRecordError: A stored record fails its check.
+            CorruptRecordError: A stored record is damaged.
         """
         return self._reader.read_entries(first, count_max, bytes_max)
 
     def read_records(self, first: int, bytes_max: int) -> tuple[list[bytes | memoryview], int]:
-        """Returns the bytes of consecutive records from `first`, and the last index among them.
+        """Return the encoded records from index `first` on, and the index of the last.
 
-        At least one record if it is held, else `([], first - 1)`. Arguments, views and errors as
-        `read_entries`.
+        Return `([], first - 1)` if `first` is not in the log. Otherwise behave like `read_entries`.
         """
         return self._reader.read_records(first, bytes_max)
 
     def read(self, physical_offset: int, size_bytes: int) -> memoryview:
-        """Returns stored bytes that lie within one segment, usually within one record.
+        """Return a byte range that lies within one segment, usually within one record.
 
         Returns:
-            A read-only view of memory or of a mapped file, valid until truncated.
+            A read-only view of the tail cache or of a mapped file, valid until truncated.
 
         Raises:
-            OffsetOutOfRangeError: The bytes are not all held, or not in one segment.
-            CorruptRecordError: A record among them fails its check.
+            OffsetOutOfRangeError: The range is outside the log or spans segments.
+            CorruptRecordError: A record in the range is damaged.
         """
         return self._reader.read(physical_offset, size_bytes)
 
     def locate(self, physical_offset: int) -> tuple[int, int] | None:
-        """Returns index and term of the entry whose record holds a byte, None if none does."""
+        """Return (index, term) of the record that contains `physical_offset`, or None."""
         return self._reader.locate(physical_offset)
 
-    # --- the whole ------------------------------------------------------------------------------
+    # --- inspection and shutdown ----------------------------------------------------------------
 
     def verify(self, progress: recovery.Progress | None = None) -> VerifyReport:
-        """Checks every record on disk; see `verify_directory`. Blocks for as long as that takes."""
+        """Check every record on disk, blocking until done. See `verify_directory`."""
         with contextlib.suppress(StoreError):
             self.sync()
         return verify_directory(self._directory, self._config, self._fs, progress=progress)
 
     def statistics(self) -> CommitLogStatistics:
-        """Returns the log's numbers."""
+        """Return the log's current metrics."""
         return CommitLogStatistics(
             first_index=self.first_index,
             last_index=self._last_index,
@@ -836,10 +843,7 @@ class CommitLog:
         )
 
     def close(self) -> None:
-        """Syncs, unless the log has failed, and lets go of files and lock. May be called twice.
-
-        Durability: everything written is synced if no error is raised.
-        """
+        """Sync the log unless it has failed, then release the files and the lock. Idempotent."""
         if self._health.is_closed:
             return
         try:

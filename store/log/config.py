@@ -1,4 +1,4 @@
-"""What can be configured about one replica's log."""
+"""Settings of the CommitLog."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ FLUSH_MODES: Final = ("sync", "async")
 
 @dataclass(frozen=True, kw_only=True)
 class StoreConfig:
-    """Settings of the CommitLog; all of them belong to the process and may differ by replica.
+    """Settings of the CommitLog. They are local to the process and may differ between replicas.
 
     Attributes:
-        segment_bytes: Preallocated size of a segment file. Larger means fewer files and coarser
-            retention; opening after a crash reads about one segment.
-        record_bytes_max: Largest record, header included. Bounds every length read from disk
-            or from a peer.
-        tail_cache_bytes: Memory for the newest records, so that replication, apply and tail reads
-            need no disk. 0 turns it off.
-        flush: "sync": `durable_index` means on disk. "async": it means in the page cache, and the
-            disk follows every `flush_interval_ms`; a machine that loses power loses that much.
-        flush_interval_ms: See `flush`.
-        segments_mapped_max: Sealed segments that may be mapped at the same time.
-        disk_free_bytes_min: Space that a new segment must leave free for everything else on the
-            file system (LMDB, votes, logs).
+        segment_bytes: Preallocated size of a segment file. Larger segments mean fewer files and
+            coarser retention. Crash recovery reads about one segment.
+        record_bytes_max: Maximum size of a record, including its header. Also limits every length
+            read from disk or from a peer.
+        tail_cache_bytes: Size of the cache of the newest records, which serves replication, apply
+            and tail reads without disk access. 0 disables the cache.
+        flush: "sync" confirms an entry once it is on disk. "async" confirms it once it is in the
+            page cache, so a machine that loses power loses up to `flush_interval_ms` of writes.
+        flush_interval_ms: Interval between syncs when `flush` is "async".
+        segments_mapped_max: Maximum number of sealed segments that are memory-mapped at once.
+        disk_free_bytes_min: Free space that a new segment must leave for other files on the file
+            system (LMDB, votes, logs).
     """
 
     segment_bytes: int = 256 * MIB

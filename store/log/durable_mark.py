@@ -1,13 +1,15 @@
-"""The durable mark: up to where this replica knows its log to be synced.
+"""The durable mark: the physical offset up to which the log is known to be synced.
 
-After a loss of power the last unsynced records may be missing or torn in any order: a page written
-later may have reached the disk earlier. Such a tail must be cut, while damage to bytes that had
-been synced must never be. The mark tells the two apart (see `store.log.recovery`).
+After a power loss, unsynced records may be missing or torn in any order, because a later page can
+reach the disk before an earlier one. Recovery must truncate such a tail, but must never truncate
+because of damage to synced bytes. The mark separates the two cases (see `store.log.recovery`).
 
-It is written after every sync of the log, into the page cache only, and is itself synced a little
-later (`SYNC_INTERVAL_S`, and at every roll and close). So it never claims too much; after the death
-of the process it is exact, after a loss of power it may lag by that interval. Before the log is
-truncated the mark is lowered durably.
+Invariant: the mark never exceeds the synced end of the log.
+
+The mark is written to the page cache after every log sync. It is itself synced every
+`SYNC_INTERVAL_S`, at every segment roll and at close. It is therefore current after a process
+crash, and may lag by that interval after a power loss. Before a truncation, it is lowered and
+synced.
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ from store.filesystem import FileSystem
 FILE_NAME = "durable.mark"
 SYNC_INTERVAL_S = 0.2
 
-# Two slots, 4096 bytes apart and written in turn, so that a torn write leaves the other. The valid
-# one with the higher sequence number counts. One slot, big endian; the checksum is the CRC-32 of
-# [8, 24):
+# The file has two slots, 4096 bytes apart. Writes alternate between them, so a torn write leaves
+# the other slot intact. The valid slot with the higher sequence number wins. Layout of a slot, big
+# endian; the checksum is the CRC-32 of [8, 24):
 #
 #    0       4          8          16       24
 #    +-------+----------+----------+----------+
@@ -38,13 +40,13 @@ _SLOT_DISTANCE = 4096
 
 
 def encode_slot(sequence: int, offset: int) -> bytes:
-    """Returns the bytes of one slot."""
+    """Encode one slot."""
     checked = _CHECKED.pack(sequence, offset)
     return _SLOT.pack(_MAGIC, zlib.crc32(checked), sequence, offset)
 
 
 def decode_slot(data: bytes) -> tuple[int, int] | None:
-    """Returns (sequence, offset), or None if the slot is blank, torn or damaged."""
+    """Return (sequence, offset), or None if the slot is blank, torn or damaged."""
     if len(data) < _SLOT.size:
         return None
     magic, checksum, sequence, offset = _SLOT.unpack_from(data)
@@ -54,10 +56,10 @@ def decode_slot(data: bytes) -> tuple[int, int] | None:
 
 
 class DurableMark:
-    """The open mark file.
+    """The open durable mark file.
 
-    Concurrency: `raise_to` and `sync` belong to the sync worker while it works; `lower_to` to the
-    loop while the worker is known to be idle.
+    Concurrency: the sync worker calls `raise_to` and `sync`. The event loop may use the mark only
+    while the worker is idle.
     """
 
     def __init__(self, fs: FileSystem, file: int) -> None:
@@ -72,14 +74,14 @@ class DurableMark:
 
     @classmethod
     def open(cls, fs: FileSystem, directory: Path) -> DurableMark:
-        """Opens the mark; `offset` is None where no valid mark was found.
+        """Open or create the mark file. `offset` is None if it has no valid slot.
 
-        Durability: a file created here is durable on return.
+        Durability: the directory entry of a new file is synced on return.
         """
         path = directory / FILE_NAME
         if FILE_NAME in fs.list_directory(directory):
             file = fs.open(path)
-            fs.allocate(file, 2 * _SLOT_DISTANCE)  # its creation may have been cut short
+            fs.allocate(file, 2 * _SLOT_DISTANCE)  # a crash may have interrupted its creation
         else:
             file = fs.create(path, 2 * _SLOT_DISTANCE)
             fs.sync_directory(directory)
@@ -87,7 +89,7 @@ class DurableMark:
 
     @classmethod
     def peek(cls, fs: FileSystem, directory: Path) -> int | None:
-        """Returns the mark without opening it for good, or None where there is no valid one."""
+        """Read the marked offset without keeping the file open. Return None if it has none."""
         if FILE_NAME not in fs.list_directory(directory):
             return None
         file = fs.open(directory / FILE_NAME)
@@ -98,7 +100,7 @@ class DurableMark:
         return None if found is None else found[1]
 
     def raise_to(self, offset: int) -> None:
-        """Writes a higher mark. Durable after `sync`; harmless if it is lost."""
+        """Advance the mark. Durable after `sync`; a lost update only leaves the mark too low."""
         if self.offset is not None and offset <= self.offset:
             return
         self._write(offset)
@@ -106,19 +108,21 @@ class DurableMark:
         self.is_dirty = True
 
     def lower_to(self, offset: int) -> None:
-        """Writes a lower mark. Durable on return, in both slots."""
+        """Set the mark to `offset` in both slots and sync it."""
+        # Overwrite both slots. If one kept the old, higher offset, a later torn write to the other
+        # would bring that offset back, and recovery would report corruption.
         self._write(offset)
         self._write(offset)
         self.offset = offset
         self.sync()
 
     def sync(self) -> None:
-        """Makes the mark durable."""
+        """Make the mark durable."""
         self._fs.sync(self._file)
         self.is_dirty = False
 
     def close(self) -> None:
-        """Closes the file."""
+        """Close the file."""
         self._fs.close(self._file)
 
     def _write(self, offset: int) -> None:

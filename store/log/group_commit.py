@@ -1,11 +1,11 @@
-"""Group commit: what has been written but not synced, and how far the log is durable.
+"""Group commit: batches log writes into syncs and tracks the durable index.
 
-A replica confirms an entry, and the leader counts its own copy, once it is durable here.
+A follower confirms an entry, and the leader counts its own copy, only once `durable_index` has
+reached the entry. At most one sync runs at a time. The next sync covers all writes made meanwhile.
 
-The thread that makes the log durable: group commit.
-
-Whatever has been written while one sync runs is covered by the next. The worker knows nothing of
-the log: it takes work from a `SyncSource`, runs it where it may block, and reports on the loop.
+`GroupCommit` decides which files to sync and in which order. A `SyncWorker` knows nothing about the
+log: it takes work from a `SyncSource`, runs it where blocking is allowed, and reports the result on
+the event loop.
 """
 
 from __future__ import annotations
@@ -29,54 +29,54 @@ logger = logging.getLogger(__name__)
 
 
 class SyncWork(Protocol):
-    """Something to do that may block on the disk."""
+    """A unit of work that may block on the disk."""
 
     def run(self) -> None:
-        """Does it; raises `OSError` or a `DLedgerError` if it failed."""
+        """Run the work. Raise `OSError` or `DLedgerError` on failure."""
         ...
 
 
 class SyncSource(Protocol):
-    """Where work comes from and results go."""
+    """The supplier of a worker's work and the receiver of its results."""
 
     def take_work(self) -> SyncWork | None:
-        """Returns all that has gathered, or None. Called on the worker's thread."""
+        """Remove and return the pending work, or None. Called on the worker's thread."""
         ...
 
     def work_done(self, work: SyncWork, error: DLedgerError | None) -> None:
-        """Takes the result. Called on the loop."""
+        """Handle the result of `work`. Called on the event loop."""
         ...
 
     def idle(self) -> None:
-        """Called on the worker's thread once nothing was to do for a moment; must not raise."""
+        """Do background work after a quiet period. Called on the worker; must not raise."""
         ...
 
 
 class SyncWorker(Protocol):
-    """Runs the work of one source."""
+    """An executor for the work of one `SyncSource`."""
 
     def start(self, source: SyncSource) -> None:
-        """Binds the source; called once."""
+        """Attach the source. Called once."""
         ...
 
     def wake(self, delay_s: float = 0.0) -> None:
-        """Says that there is work; it is to be taken within `delay_s` at the latest."""
+        """Signal that work is pending and should start within `delay_s`."""
         ...
 
     def post(self, callback: Callable[[], None]) -> None:
-        """Calls back soon on the loop, never from within this call."""
+        """Schedule `callback` on the event loop, never calling it synchronously."""
         ...
 
     def drain(self) -> DLedgerError | None:
-        """Blocks until no work is running. Results are reported later all the same.
+        """Block until no work is running. Results are still reported asynchronously.
 
         Returns:
-            The error of the work that failed, if one has.
+            The error of the failed work, if any.
         """
         ...
 
     def stop(self) -> None:
-        """Finishes what is running and ends. Nothing is reported afterwards."""
+        """Wait for the running work and stop. No results are reported afterwards."""
         ...
 
 
@@ -92,7 +92,7 @@ def run_work(work: SyncWork) -> DLedgerError | None:
 
 
 class ThreadSyncWorker:
-    """Syncs in a thread and reports to the event loop that was running at the first `wake`."""
+    """A worker thread that reports to the event loop on which `wake` was first called."""
 
     def __init__(self, *, idle_after_s: float = 0.2) -> None:
         self._idle_after_s = idle_after_s
@@ -100,20 +100,20 @@ class ThreadSyncWorker:
         self._condition = threading.Condition()
         self._source: SyncSource | None = None
         self._thread: threading.Thread | None = None
-        self._wanted = False  # there may be work
-        self._urgent = False  # and it must not wait for the delay
+        self._wanted = False  # work may be pending
+        self._urgent = False  # the pending work must skip the delay
         self._delay_s = 0.0
-        self._running = False  # work is being done right now
-        self._delaying = False  # the thread waits for the delay to pass
+        self._running = False  # the thread is accessing the disk
+        self._delaying = False  # the thread is waiting out the delay
         self._stopping = False
         self._error: DLedgerError | None = None
 
     def start(self, source: SyncSource) -> None:
-        """Binds the source; the thread starts with the first `wake`."""
+        """Attach the source. The thread starts at the first `wake`."""
         self._source = source
 
     def wake(self, delay_s: float = 0.0) -> None:
-        """Says that there is work. Call it on the loop."""
+        """Signal that work is pending. Call on the event loop."""
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
         if self._thread is None and not self._stopping:
@@ -127,7 +127,7 @@ class ThreadSyncWorker:
                 self._condition.notify_all()
 
     def post(self, callback: Callable[[], None]) -> None:
-        """Calls back soon on the loop; at once where there is no loop (tools, tests)."""
+        """Schedule `callback` on the event loop, or call it now if there is no loop."""
         if self._loop is None:
             with contextlib.suppress(RuntimeError):
                 self._loop = asyncio.get_running_loop()
@@ -137,14 +137,14 @@ class ThreadSyncWorker:
             self._loop.call_soon(callback)
 
     def drain(self) -> DLedgerError | None:
-        """Blocks until no work is running; returns the error of the work that failed."""
+        """Block until no work is running. Return the error of the failed work, if any."""
         with self._condition:
             while self._running:
                 self._condition.wait()
             return self._error
 
     def stop(self) -> None:
-        """Finishes what is running and joins the thread."""
+        """Wait for the running work and join the thread."""
         with self._condition:
             self._stopping = True
             self._condition.notify_all()
@@ -166,10 +166,12 @@ class ThreadSyncWorker:
             if work is not None:
                 self._report(source, work, error)
             if error is not None:
-                return  # what the disk holds is unknown now; nothing may be tried again
+                # Never retry a failed sync. Linux marks the unwritten pages as clean, so a second
+                # sync would succeed although the data is not on disk.
+                return
 
     def _wait_for_work(self, source: SyncSource) -> bool:
-        """Returns True with `_running` set when there is work, False to end."""
+        """Wait for work. Return True with `_running` set, or False if the worker must stop."""
         idle_told = False
         while True:
             with self._condition:
@@ -201,31 +203,31 @@ class ThreadSyncWorker:
     def _report(self, source: SyncSource, work: SyncWork, error: DLedgerError | None) -> None:
         loop = self._loop
         if loop is not None and not self._stopping:
-            # The loop may be closed before us when a program ends; then nobody waits any more.
+            # At exit, the loop may already be closed. The result is then no longer needed.
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(source.work_done, work, error)
 
 
 class ManualSyncWorker:
-    """Does nothing by itself: a test or a simulation decides when the disk makes progress."""
+    """A worker for tests and simulations that syncs only when `run_pending` is called."""
 
     def __init__(self) -> None:
         self._source: SyncSource | None = None
         self._posted: deque[Callable[[], None]] = deque()
 
     def start(self, source: SyncSource) -> None:
-        """Binds the source."""
+        """Attach the source."""
         self._source = source
 
     def wake(self, delay_s: float = 0.0) -> None:
-        """Does nothing; work waits for `run_pending`."""
+        """Do nothing: the work waits for `run_pending`."""
 
     def post(self, callback: Callable[[], None]) -> None:
-        """Keeps the callback for `run_pending`."""
+        """Queue the callback for `run_pending`."""
         self._posted.append(callback)
 
     def run_pending(self) -> None:
-        """Runs all work that has gathered and delivers all results, on the caller's thread."""
+        """Run all pending work and callbacks on the caller's thread."""
         self.run_posted()
         source = self._source
         while source is not None and (work := source.take_work()) is not None:
@@ -233,42 +235,39 @@ class ManualSyncWorker:
         self.run_posted()
 
     def run_posted(self) -> None:
-        """Delivers what was posted; the disk makes no progress."""
+        """Run the queued callbacks without syncing."""
         while self._posted:
             self._posted.popleft()()
 
     def run_idle(self) -> None:
-        """Does what a worker does after a while without work."""
+        """Run the source's idle hook."""
         if self._source is not None:
             self._source.idle()
 
     def drain(self) -> DLedgerError | None:
-        """Returns at once: no work is ever under way."""
+        """Return immediately: work never runs in the background."""
         return None
 
     def stop(self) -> None:
-        """Forgets what was not delivered."""
+        """Detach the source and discard the queued callbacks."""
         self._source = None
         self._posted.clear()
 
 
 class InlineSyncWorker(ManualSyncWorker):
-    """Syncs within `wake`: `durable_index` has risen when `request_sync` returns."""
+    """A worker that syncs inside `wake`, so `request_sync` returns with the log durable."""
 
     def wake(self, delay_s: float = 0.0) -> None:
-        """Runs the work and delivers its result at once."""
+        """Run the work and deliver its result immediately."""
         self.run_pending()
 
     def post(self, callback: Callable[[], None]) -> None:
-        """Calls back at once."""
+        """Call `callback` immediately."""
         callback()
 
 
 class Seal:
-    """A segment that takes no more records and is to be closed for good.
-
-    The file belongs to the seal from the moment it is made.
-    """
+    """The pending finalization of a full segment. Owns the segment's file descriptor."""
 
     def __init__(self, fs: FileSystem, segment: Segment, file: int) -> None:
         self.segment = segment
@@ -278,52 +277,56 @@ class Seal:
         self._fs = fs
 
     def run(self) -> None:
-        """Cuts the allocated rest off, syncs, saves the index. Durable on return."""
+        """Trim the unused allocation, sync the segment, write its index and close the file."""
         self._fs.truncate(self.file, self.length)
         self._fs.sync(self.file)
         self.is_indexed = self.segment.save_index()
         self.abandon()
 
     def abandon(self) -> None:
-        """Closes the file."""
+        """Close the file."""
         with contextlib.suppress(OSError):
             self._fs.close(self.file)
 
     def finish(self) -> None:
-        """Frees the memory that the index file replaces, unless the segment was reopened."""
+        """Free the in-memory index if it was saved and the segment has not been reopened."""
         segment = self.segment
         if self.is_indexed and segment.file is None and segment.length == self.length:
             segment.drop_positions()
 
 
 class SyncBatch:
-    """Everything that one sync makes durable, in an order that any crash may interrupt."""
+    """The work of one sync, ordered so that a crash at any step is recoverable."""
 
     def __init__(self, group: GroupCommit) -> None:
         self.seals: list[Seal] = []
         self.is_directory_dirty = False
-        self.file: int | None = None  # of the segment open for appending
+        self.file: int | None = None  # the active segment's descriptor
         self.index = 0
         self.offset = 0
         self.epoch = 0
         self._group = group
 
     def run(self) -> None:
-        """Syncs sealed segments, then names, then the open segment, then raises the mark."""
+        """Sync the full segments, the directory and the active segment, then raise the mark."""
+        # Invariant: a segment is sealed before the mark passes its end. Recovery relies on this to
+        # skip the segments below the mark.
         for seal in self.seals:
             seal.run()
         self._group.run_sync(self)
 
 
 class GroupCommit:
-    """Collects what must be synced, hands it to the worker, announces what became durable.
+    """The coordinator that batches sync requests and notifies subscribers of progress.
 
-    `durable_index` is what may be acknowledged: with flush "async" that is what was written, and
-    `synced_index` follows. Both never rise above what the log holds: truncation starts a new epoch,
-    and results of an older one no longer count.
+    `durable_index` is the highest index that may be acknowledged. With flush="sync" it equals
+    `synced_index`. With flush="async" it covers all requested writes, and `synced_index` lags.
 
-    Concurrency: everything belongs to the loop, except `take_work`, `idle` and `run_sync`, which
-    the worker calls on its thread.
+    Invariant: neither index exceeds the log's last index. Each truncation starts a new epoch, and
+    results from an older epoch are ignored.
+
+    Concurrency: the worker's thread calls `take_work`, `idle` and `run_sync`. Call all other
+    methods on the event loop.
     """
 
     def __init__(
@@ -336,7 +339,7 @@ class GroupCommit:
         *,
         async_delay_s: float | None,
     ) -> None:
-        """`async_delay_s` None means flush mode "sync"."""
+        """Start the worker. `async_delay_s` is the flush interval, or None for flush="sync"."""
         self.durable_index = 0
         self.synced_index = 0
         self.synced_offset = 0
@@ -350,7 +353,7 @@ class GroupCommit:
         self._clock = clock
         self._async_delay_s = async_delay_s
         self._epoch = 0
-        self._lock = threading.Lock()  # guards the next two, for a few instructions only
+        self._lock = threading.Lock()  # guards the next two fields; never held during I/O
         self._gathering = SyncBatch(self)
         self._is_requested = False
         self._mark_synced_at = clock.monotonic()
@@ -361,34 +364,34 @@ class GroupCommit:
         worker.start(self)
 
     def begin(self, index: int, offset: int) -> None:
-        """Takes note of what an opened log holds, all of it synced."""
+        """Initialize the indexes from a recovered, fully synced log."""
         self.durable_index = self.synced_index = self._announced_index = index
         self.synced_offset = offset
 
-    # --- loop -----------------------------------------------------------------------------------
+    # --- event loop -----------------------------------------------------------------------------
 
     def subscribe_durable(self, callback: Callable[[int], None]) -> None:
-        """Calls back on the loop with the new `durable_index` whenever it has risen."""
+        """Register a callback that runs on the event loop when `durable_index` advances."""
         self._on_durable.append(callback)
 
     def subscribe_failure(self, callback: Callable[[StoreError], None]) -> None:
-        """Calls back once, when a write or sync has failed."""
+        """Register a callback that runs once if a write or sync fails."""
         self._on_failure.append(callback)
 
     def add_seal(self, seal: Seal) -> None:
-        """Queues a full segment; it is sealed with the next sync."""
+        """Queue a full segment to be sealed by the next sync."""
         with self._lock:
             if self._gathering.file == seal.file:
-                self._gathering.file = None  # the seal syncs it, and then closes it
+                self._gathering.file = None  # the seal syncs and closes this descriptor
             self._gathering.seals.append(seal)
 
     def note_names_changed(self) -> None:
-        """Says that the next sync must make names in the directory durable."""
+        """Make the next sync include the directory."""
         with self._lock:
             self._gathering.is_directory_dirty = True
 
     def request(self, index: int, offset: int, file: int | None) -> None:
-        """Asks for a sync of everything up to this index and offset."""
+        """Schedule a sync of the log up to `index` and `offset`."""
         if self.failure is not None or index == self.synced_index:
             return
         self._gather(index, offset, file)
@@ -396,20 +399,21 @@ class GroupCommit:
             self._worker.wake()
             return
         self._worker.wake(self._async_delay_s)
+        # flush="async": confirm before the sync. A power loss can drop these entries.
         if index > self.durable_index:
             self.durable_index = index
             self._announce_soon()
 
     def settle(self, index: int, offset: int, file: int | None) -> None:
-        """Syncs everything up to this index, here and now.
+        """Sync the log up to `index` and block until done.
 
         Raises:
-            StoreError: A sync failed, here or on the worker.
-
-        Durability: everything up to `index` is synced on return.
+            StoreError: A sync failed, on this thread or on the worker.
         """
         self._gather(index, offset, file)
-        batch = self.take_work()  # None if the worker was faster
+        batch = self.take_work()  # None if the worker has already taken it
+        # Wait for the worker's batch first: it may contain earlier seals, and the mark must not
+        # pass them. If that batch failed, do not sync again, because a retry could falsely succeed.
         error = self._worker.drain()
         if error is None and batch is not None and self.failure is None:
             error = run_work(batch)
@@ -424,7 +428,7 @@ class GroupCommit:
         self._announce_soon()
 
     def restart(self, index: int, offset: int) -> None:
-        """Takes note that the log now ends here, and is synced to here, after a truncation."""
+        """Start a new epoch after a truncation or reset, with the log synced to its new end."""
         self._epoch += 1
         self.synced_index, self.synced_offset = index, offset
         self.durable_index = index
@@ -432,17 +436,17 @@ class GroupCommit:
         self._announce_soon()
 
     def fail(self, error: StoreError) -> None:
-        """Marks the log as failed for good and tells all subscribers, once."""
+        """Mark the log as permanently failed and notify the subscribers. Idempotent."""
         if self.failure is not None:
             return
         self.failure = error
-        # Not critical: the one line before the process stops is written by who stops it.
+        # Not CRITICAL: the subscriber that stops the process logs at that level.
         logger.error("log failed error=%s", error)
         for callback in self._on_failure:
             callback(error)
 
     def close(self) -> None:
-        """Stops the worker. What was not settled before is not synced."""
+        """Stop the worker and discard pending work without syncing it."""
         self._worker.stop()
         batch = self.take_work()
         if isinstance(batch, SyncBatch):
@@ -452,7 +456,7 @@ class GroupCommit:
         self._on_failure.clear()
 
     def work_done(self, work: SyncWork, error: DLedgerError | None) -> None:
-        """Takes the result of a batch."""
+        """Apply the result of a batch."""
         if error is not None:
             self.fail(_as_failure(error))
             return
@@ -460,6 +464,9 @@ class GroupCommit:
             return
         for seal in work.seals:
             seal.finish()
+        # Ignore a result from before a truncation. Example: a sync up to index 10 completes, the
+        # log is truncated to 7, new entries 8 to 10 are appended, and only then is the result
+        # delivered. Counting it would confirm new entries that are not synced.
         if work.epoch == self._epoch:
             self._note_synced(work.index, work.offset)
             self._announce()
@@ -477,8 +484,8 @@ class GroupCommit:
         self.durable_index = max(self.durable_index, index)
 
     def _announce_soon(self) -> None:
-        # Never from within `request_sync` or `truncate_from`: their callers are in the middle of
-        # something, and all that is written in one turn of the loop is announced at once.
+        # Defer the callbacks: the callers of `request_sync` and `truncate_from` are not reentrant.
+        # This also merges all writes of one loop iteration into a single notification.
         if not self._is_announcing and self.durable_index > self._announced_index:
             self._is_announcing = True
             self._worker.post(self._announce)
@@ -486,16 +493,17 @@ class GroupCommit:
     def _announce(self) -> None:
         self._is_announcing = False
         index = self.durable_index
+        # After a failure, the content of the disk is unknown, so confirm no further entries.
         if index <= self._announced_index or self.failure is not None:
             return
         self._announced_index = index
         for callback in self._on_durable:
             callback(index)
 
-    # --- the worker's thread --------------------------------------------------------------------
+    # --- worker thread --------------------------------------------------------------------------
 
     def take_work(self) -> SyncWork | None:
-        """Returns what has gathered since the last call, or None if nothing was asked for."""
+        """Remove and return the pending batch, or None if no sync was requested."""
         with self._lock:
             if not self._is_requested:
                 return None
@@ -504,25 +512,30 @@ class GroupCommit:
             return batch
 
     def run_sync(self, batch: SyncBatch) -> None:
-        """Does the second half of `SyncBatch.run`."""
+        """Sync the directory and the active segment, then raise the durable mark."""
         started = self._clock.monotonic()
+        # Records in a new segment are durable only once its directory entry is.
         if batch.is_directory_dirty or batch.seals:
             self._fs.sync_directory(self._directory)
         if batch.file is not None:
             self._fs.sync(batch.file)
         ended = self._clock.monotonic()
+        # Raise the mark only after the data is synced. If the mark reached the disk first, a power
+        # loss would make a harmless torn tail look like corruption.
         self._mark.raise_to(batch.offset)
         self.sync_count += 1
         self.sync_seconds += ended - started
+        # Syncing the mark with every batch would double the number of syncs. A lagging mark loses
+        # no records, because recovery keeps the valid records above it.
         if batch.seals or ended - self._mark_synced_at >= SYNC_INTERVAL_S:
             self._mark.sync()
             self._mark_synced_at = ended
 
     def idle(self) -> None:
-        """Makes the mark durable when the log has come to rest."""
+        """Sync the durable mark once writes have paused."""
         if not self._mark.is_dirty:
             return
-        # A mark that could not be synced claims too little at worst, so this is not fatal.
+        # A failure is not fatal: an unsynced mark can only be too low.
         with contextlib.suppress(OSError):
             self._mark.sync()
             self._mark_synced_at = self._clock.monotonic()

@@ -1,7 +1,6 @@
-"""The `.index` file of a sealed segment: where each of its records begins.
+"""The `.index` file of a sealed segment, which lists the position of each record.
 
-It only saves time. If it is missing, damaged or belongs to another state of the segment, it is
-made anew from the segment.
+The file is only a cache. If it is missing, damaged or stale, it is rebuilt from the segment.
 """
 
 from __future__ import annotations
@@ -19,8 +18,8 @@ from store.filesystem import FileSystem, Mapping
 SUFFIX = ".index"
 TEMPORARY_SUFFIX = ".index.tmp"
 
-# Header, big endian; the checksum is the CRC-32 of [8, end of file). Behind it `count` positions,
-# u32 little endian, relative to the segment, so that they are used where they are mapped.
+# Header, big endian; the checksum is the CRC-32 of [8, end of file). It is followed by `count`
+# segment-relative positions, u32 little endian so that they can be used directly from the mapping.
 #
 #    0       4          8      16      24        32      36     40
 #    +-------+----------+------+-------+---------+-------+------+-----------
@@ -37,7 +36,7 @@ Positions: TypeAlias = "array[int] | memoryview"
 
 
 def encode_index(base: int, first_index: int, segment_bytes: int, positions: array[int]) -> bytes:
-    """Returns the content of the file."""
+    """Encode an index file."""
     packed = _little_endian(positions).tobytes()
     checked = _CHECKED.pack(base, first_index, segment_bytes, len(positions), 0)
     checksum = zlib.crc32(packed, zlib.crc32(checked))
@@ -48,7 +47,7 @@ def encode_index(base: int, first_index: int, segment_bytes: int, positions: arr
 def decode_index(
     data: memoryview, base: int, first_index: int, segment_bytes: int
 ) -> Positions | None:
-    """Returns the positions, a view of `data` where possible; None if the file cannot be used."""
+    """Return the positions, as a view of `data` if possible, or None if invalid or stale."""
     if len(data) < HEADER_BYTES:
         return None
     magic, checksum, base_here, first_here, bytes_here, count, _ = _HEADER.unpack_from(data)
@@ -63,7 +62,7 @@ def decode_index(
 
 
 def save_index(fs: FileSystem, segment_path: Path, data: bytes) -> bool:
-    """Writes the index beside its segment. Says whether it worked; failing is no harm."""
+    """Write the index next to its segment. Return False on failure, which is harmless."""
     temporary = segment_path.with_name(segment_path.name + TEMPORARY_SUFFIX)
     with contextlib.suppress(OSError):
         fs.remove(temporary)
@@ -83,7 +82,7 @@ def save_index(fs: FileSystem, segment_path: Path, data: bytes) -> bool:
 
 
 def map_index(fs: FileSystem, segment_path: Path) -> Mapping | None:
-    """Maps the index file, or returns None if there is none."""
+    """Map the index file, or return None if it is missing or empty."""
     try:
         file = fs.open(segment_path.with_name(segment_path.name + SUFFIX))
     except FileNotFoundError:

@@ -1,7 +1,7 @@
-"""Who this replica is and who belongs to its group, as bytes that only Raft understands.
+"""The members file: this replica's identity and the Raft membership, as opaque bytes.
 
-Beside the vote, and replaced like it: a configuration counts from the moment it is in the log, and
-must be known at a start without reading the log.
+A configuration takes effect as soon as it is in the log, and must be known at startup without
+scanning the log. The file is replaced atomically, like the vote file.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from store.log.atomic_file import read_file, replace_file
 FILE_NAME = "members"
 _FILE_BYTES = 32 * 1024
 
-# The file, 32 KiB, big endian. The checksum is the CRC-32 of length and content. What lies behind
-# the content means nothing.
+# The file is 32 KiB, big endian. The checksum is the CRC-32 of length and content. The bytes after
+# the content are undefined.
 #
 #    0       4          8        12
 #    +-------+----------+--------+---------+----
@@ -32,14 +32,16 @@ CONTENT_BYTES_MAX = _FILE_BYTES - _HEADER.size
 
 
 def encode_members(content: bytes) -> bytes:
-    """Returns the used part of the file."""
-    invariant(len(content) <= CONTENT_BYTES_MAX, "members cannot be stored", size=len(content))
+    """Encode the header and the content, without padding."""
+    invariant(
+        len(content) <= CONTENT_BYTES_MAX, "membership exceeds the file size", size=len(content)
+    )
     checked = _LENGTH.pack(len(content)) + content
     return _HEADER.pack(_MAGIC, zlib.crc32(checked), len(content)) + content
 
 
 def decode_members(data: bytes) -> bytes | Corruption:
-    """Returns the content, or what is wrong with the bytes."""
+    """Return the content, or the kind of corruption found."""
     if len(data) < _HEADER.size:
         return Corruption.TRUNCATED_HEADER
     magic, checksum, length = _HEADER.unpack_from(data)
@@ -54,11 +56,11 @@ def decode_members(data: bytes) -> bytes | Corruption:
 
 
 def load_members(fs: FileSystem, directory: Path) -> bytes | None:
-    """Returns the stored content, None if there never was any.
+    """Return the stored content, or None if the file does not exist.
 
     Raises:
-        CorruptRecordError: The file is damaged. It is replaced in one step, so no crash explains
-            that, and a replica that does not know who it is must not vote.
+        CorruptRecordError: The file is damaged. A crash cannot cause this, because the file is
+            replaced atomically. A replica that has lost its identity must not vote.
     """
     data = read_file(fs, directory / FILE_NAME, _FILE_BYTES)
     if data is None:
@@ -70,5 +72,5 @@ def load_members(fs: FileSystem, directory: Path) -> bytes | None:
 
 
 def save_members(fs: FileSystem, directory: Path, content: bytes) -> None:
-    """Replaces the stored content; errors and durability as `replaced_file.replace_file`."""
+    """Replace the stored content. See `atomic_file.replace_file` for errors and durability."""
     replace_file(fs, directory / FILE_NAME, encode_members(content), _FILE_BYTES)

@@ -1,4 +1,4 @@
-"""Reading the log: from the tail cache if possible, else from the mapped segments."""
+"""Log reads, served from the tail cache or from memory-mapped segments."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from store.log.tail_cache import TailCache
 
 
 class LogReader:
-    """Finds entries and bytes; keeps the number of mapped sealed segments within a limit.
+    """A reader of entries and byte ranges that limits the number of mapped sealed segments.
 
-    Shares the list of segments with the log, which alone changes it.
+    The segment list is shared with the log. The reader never modifies it.
     """
 
     def __init__(self, segments: list[Segment], cache: TailCache, mapped_max: int) -> None:
         self._segments = segments
         self._cache = cache
         self._mapped_max = mapped_max
-        self._mapped: list[Segment] = []  # sealed ones, least recently read first
+        self._mapped: list[Segment] = []  # sealed segments, least recently read first
         self._last_read: tuple[int, int, memoryview] | None = None
 
     @property
     def first_index(self) -> int:
-        """Returns the index of the oldest entry; 1 if there is none."""
+        """The index of the oldest entry, or 1 if the log is empty."""
         segments = self._segments
         return segments[0].first_index if segments and segments[0].count else 1
 
     @property
     def offset_min(self) -> int:
-        """Returns the physical offset of the oldest byte."""
+        """The physical offset of the oldest byte."""
         return self._segments[0].base if self._segments else 0
 
     def term_at(self, index: int) -> int | None:
-        """Returns the term of an entry, or None if it is not held."""
+        """Return the term of an entry, or None if the entry is not in the log."""
         entry = self._cache.get(index)
         if entry is not None:
             return entry.term
@@ -80,7 +80,7 @@ class LogReader:
             if stop <= start + len(entry.record):
                 return memoryview(entry.record)[physical_offset - start : stop - start]
         if self._last_read is not None and size_bytes > 0:
-            # A pull takes many messages of one record, each with a call of its own.
+            # A pull reads the messages of one record with a separate call for each.
             start, end, view = self._last_read
             if start <= physical_offset and stop <= end:
                 return view[physical_offset - start : stop - start]
@@ -96,13 +96,13 @@ class LogReader:
         return index, segment.term_at(index)
 
     def segment_of_index(self, index: int) -> Segment:
-        """Returns the segment that holds an entry known to be held."""
-        # Only the newest segment can be empty, and is then sorted behind every index.
+        """Return the segment that contains `index`, which must be in the log."""
+        # Only the newest segment can be empty. Its key then sorts after every index.
         place = bisect_right(self._segments, index, key=_first_index_of) - 1
         return self._segments[place]
 
     def note_read(self, segment: Segment) -> None:
-        """Makes a segment the most recently read one, and unmaps what is beyond the limit."""
+        """Mark a segment as most recently used and unmap segments beyond the limit."""
         mapped = self._mapped
         if segment is self._segments[-1] or (mapped and mapped[-1] is segment):
             return
@@ -113,19 +113,19 @@ class LogReader:
             mapped.pop(0).unmap()
 
     def forget_from(self, index: int, segment: Segment) -> None:
-        """Takes note that the log was truncated within this segment, now the newest."""
+        """Invalidate cached data after a truncation at `index`, within `segment`."""
         self._last_read = None
         self._cache.truncate_from(index)
         self._mapped = [older for older in self._mapped if older.base < segment.base]
 
     def forget_before(self, segment: Segment) -> None:
-        """Takes note that all segments before this one were dropped."""
+        """Invalidate cached data after the segments before `segment` were detached."""
         self._cache.drop_before(segment.first_index)
         self._last_read = None
         self._mapped = [kept for kept in self._mapped if kept.base >= segment.base]
 
     def close(self) -> None:
-        """Lets go of all views and cached entries."""
+        """Release all views and cached entries."""
         self._last_read = None
         self._cache.clear()
         self._mapped.clear()

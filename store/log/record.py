@@ -1,9 +1,8 @@
-"""The record: what one Raft entry looks like on disk and on its way between replicas. Pure.
+"""The record format: one Raft entry, as stored on disk and sent between replicas. No I/O.
 
-A record carries the physical offset it lies at. A record is therefore valid in one place only:
-bytes of another log, an older generation of this one or a log file sent as a message body are never
-mistaken for a record of this log, and a follower notices at once if its offsets would differ from
-the leader's.
+A record contains its own physical offset and is valid only at that offset. Misplaced bytes, such as
+a log file sent as a message body, are therefore not mistaken for a record. A follower also detects
+immediately if its offsets diverge from the leader's.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import NamedTuple, Protocol, overload
 from dledger.checksum import crc32
 from dledger.errors import Corruption, RemoteProtocolError
 
-# One record, big endian. `checksum` is the CRC-32 of everything behind it: [8, 40 + body length).
+# One record, big endian. `checksum` is the CRC-32 of the rest: [8, 40 + body length).
 #
 #    0       4          8        12      16         24      32     40
 #    +-------+----------+--------+-------+----------+-------+------+------
@@ -39,7 +38,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class LogEntry(NamedTuple):
-    """One Raft entry. `record` is header and body exactly as stored; `body` its last part."""
+    """A Raft entry. `record` is the stored header and body; `body` is its suffix."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
     term: int
@@ -48,26 +47,26 @@ class LogEntry(NamedTuple):
 
 
 class EntryLike(Protocol):
-    """What `append_records` needs of an entry."""
+    """The entry attributes that `append_records` requires."""
 
     @property
     def index(self) -> int:
-        """Returns the log index."""
+        """The log index."""
         ...
 
     @property
     def term(self) -> int:
-        """Returns the term."""
+        """The Raft term."""
         ...
 
     @property
     def record(self) -> bytes | memoryview:
-        """Returns header and body."""
+        """The encoded header and body."""
         ...
 
 
 class ScanStop(Enum):
-    """Why a scan ended. All but the first two say what is wrong with the bytes at its position."""
+    """The reason a scan ended. All values except END and BLANK describe an invalid record."""
 
     END = "end"
     BLANK = "blank"
@@ -80,7 +79,7 @@ class ScanStop(Enum):
 
     @property
     def corruption(self) -> Corruption:
-        """Returns the reason to report where a valid record should have been."""
+        """The corruption to report if a valid record was expected at this position."""
         return _CORRUPTIONS[self]
 
 
@@ -97,18 +96,18 @@ _CORRUPTIONS = {
 
 
 def encode_record(physical_offset: int, index: int, term: int, body: Buffer) -> bytes:
-    """Returns the record of an entry that is to lie at `physical_offset`. Copies the body once."""
+    """Encode an entry for storage at `physical_offset`. Copies the body once."""
     tail = _TAIL.pack(len(body), 0, physical_offset, index, term)
     head = _HEAD.pack(MAGIC, crc32(body, crc32(tail)))
     return b"".join((head, tail, body))
 
 
 def decode_records(data: memoryview, record_bytes_max: int) -> list[LogEntry]:
-    """Returns the consecutive records that a peer sent, as views of `data`.
+    """Decode consecutive records received from a peer. The entries are views of `data`.
 
     Raises:
-        RemoteProtocolError: A record is cut short, longer than `record_bytes_max`, fails its
-            checksum, or does not follow its predecessor. Nothing is returned.
+        RemoteProtocolError: A record is truncated, exceeds `record_bytes_max`, fails its
+            checksum or does not follow its predecessor.
     """
     entries: list[LogEntry] = []
     position, end = 0, len(data)
@@ -135,20 +134,21 @@ def decode_records(data: memoryview, record_bytes_max: int) -> list[LogEntry]:
 
 
 class StoredEntries(Sequence[LogEntry]):
-    """Consecutive entries as they lie in a segment, each made when it is asked for.
+    """A lazy sequence of consecutive entries in a segment.
 
-    After a reboot there may be millions to apply, and making an entry costs more than checking it.
+    Replay after a reboot can cover millions of entries, and creating a `LogEntry` costs more than
+    validating its record.
     """
 
     __slots__ = ("_starts", "_view", "first_index")
 
     def __init__(self, view: memoryview, physical_offset: int, first_index: int) -> None:
-        """Takes the records up to the first that is not what it should be.
+        """Validate the records in `view` and keep those before the first invalid record.
 
         Args:
-            view: Whole records, one after the other.
-            physical_offset: At which the first lies.
-            first_index: Of the first.
+            view: Complete, consecutive records.
+            physical_offset: Physical offset of the first record.
+            first_index: Log index of the first record.
         """
         self.first_index = first_index
         self._view = view
@@ -172,17 +172,17 @@ class StoredEntries(Sequence[LogEntry]):
         return LogEntry(self.first_index + at, term, record[HEADER_BYTES:], record)
 
     def bodies(self, start: int, stop: int) -> Iterator[tuple[memoryview, int]]:
-        """Yields of each entry in [start, stop) the bytes it lies in and where its body begins."""
+        """Yield (buffer, position of the body) for each entry in [start, stop)."""
         return zip(repeat(self._view), map(HEADER_BYTES.__add__, self._starts[start:stop]))
 
 
 def checked_starts(view: memoryview, physical_offset: int, index: int) -> list[int]:
-    """Returns where records begin that belong where they are, and where the last of them ends.
+    """Return the start of each leading valid record, followed by the end of the last.
 
     Args:
-        view: Whole records, one after the other.
-        physical_offset: At which the first should lie.
-        index: Of the first.
+        view: Complete, consecutive records.
+        physical_offset: Expected physical offset of the first record.
+        index: Expected log index of the first record.
     """
     start, end = 0, len(view)
     starts = [start]
@@ -206,17 +206,18 @@ def checked_starts(view: memoryview, physical_offset: int, index: int) -> list[i
 
 
 class RecordScanner:
-    """Walks over the records of one segment and checks each; stops at the first that is bad.
+    """An incremental validator of a segment's records that stops at the first invalid record.
 
-    `positions` receives where each record begins, relative to the segment, and `term_runs` a pair
-    (first index, term) for every change of term. After the scan `position` is one past the last
-    valid record and `index` and `term` are its own (0 if there was none and none came before).
+    `positions` collects the segment-relative start of each record. `term_runs` collects (first
+    index, term) for each change of term. After the scan, `position` is the end of the last valid
+    record, and `index` and `term` are that record's. Without a valid record, they keep their
+    initial values.
     """
 
     def __init__(
         self, view: memoryview, base: int, *, index: int, term: int, record_bytes_max: int
     ) -> None:
-        """Begins at the first byte of `view`; `index` 0 accepts any index for the first record."""
+        """Start at byte 0. If `index` is 0, the first record may have any index."""
         self.position = 0
         self.index = index
         self.term = term
@@ -227,7 +228,7 @@ class RecordScanner:
         self._record_bytes_max = record_bytes_max
 
     def advance(self, bytes_max: int) -> ScanStop | None:
-        """Scans on for about `bytes_max` bytes. Returns why it ended, or None if it may go on."""
+        """Scan about `bytes_max` more bytes. Return the stop reason, or None if unfinished."""
         view, base, unpack = self._view, self._base, HEADER.unpack_from
         position, index, term_last = self.position, self.index, self.term
         append = self.positions.append
@@ -271,9 +272,9 @@ class RecordScanner:
 
 
 def find_record(view: memoryview, base: int, start: int, record_bytes_max: int) -> int | None:
-    """Returns the position of the first valid record at or after `start`, or None.
+    """Return the position of the first valid record at or after `start`, or None.
 
-    Looks at every byte position, as nothing is known about lengths behind a bad record.
+    Every byte position is a candidate, because lengths after an invalid record cannot be trusted.
     """
     end = len(view)
     for chunk_start in range(start, end, _SEARCH_CHUNK_BYTES):
@@ -287,7 +288,7 @@ def find_record(view: memoryview, base: int, start: int, record_bytes_max: int) 
 
 
 def is_record_at(view: memoryview, base: int, position: int, record_bytes_max: int) -> bool:
-    """Says whether a complete record that belongs at this place lies there."""
+    """Return whether a complete record with the matching offset starts at `position`."""
     if position + HEADER_BYTES > len(view):
         return False
     magic, checksum, body_bytes, flags, offset, index, _ = HEADER.unpack_from(view, position)
@@ -300,7 +301,7 @@ def is_record_at(view: memoryview, base: int, position: int, record_bytes_max: i
 
 
 def check_record(record: memoryview, physical_offset: int, index: int) -> ScanStop | None:
-    """Checks one stored record whose place is known. Returns what is wrong with it, or None."""
+    """Validate a record against its expected offset and index. Return the defect or None."""
     magic, checksum, body_bytes, flags, offset, index_here, _ = HEADER.unpack_from(record)
     if magic != MAGIC:
         return ScanStop.BAD_MAGIC
@@ -314,5 +315,5 @@ def check_record(record: memoryview, physical_offset: int, index: int) -> ScanSt
 
 
 def stamped_offsets(entries: Sequence[EntryLike]) -> list[int]:
-    """Returns the physical offset that each entry's record says it belongs at."""
+    """Return the physical offset from each entry's record header."""
     return [HEADER.unpack_from(entry.record)[4] for entry in entries]

@@ -1,25 +1,25 @@
-"""Opening a log again: what to believe of the files that are found.
+"""Crash recovery: validates the log at startup and truncates a torn tail.
 
-The rule. `M` is the durable mark, the offset up to which this replica knew its log to be synced
-(`store.log.durable_mark`). Records are read in order up to the first place `p` where no valid one
-lies.
+Let `M` be the durable mark, the offset up to which the log is known to be synced
+(`store.log.durable_mark`). Recovery scans records in order up to the first offset `p` that has no
+valid record.
 
-* `p` below `M`: bytes that had been synced are gone or changed. That is corruption, whatever
-  follows: `CorruptRecordError` with path, offset and reason. The replica must be rebuilt.
-* `p` at or above `M`: a torn tail. It is cut at `p`, also when valid records follow, because after
-  a loss of power pages come back in any order, and nothing that lies there was ever acknowledged
-  by this replica. (Flush mode "async" acknowledges earlier, and says so.)
-* No mark at all (it was deleted or destroyed): cut only if nothing valid follows `p`, else
-  corruption.
+* `p < M`: synced bytes were lost or changed. This is corruption, regardless of any records after
+  `p`. Recovery raises `CorruptRecordError`, and the replica must be rebuilt.
+* `p >= M`: the tail is torn and is truncated at `p`, even if valid records follow. Unsynced
+  pages reach the disk in any order, and this replica confirms only synced records. (With
+  flush="async" it confirms earlier, and accepts this loss.)
+* No valid mark: the log is truncated only if no valid record follows `p`. Otherwise recovery
+  reports corruption.
 
-What is kept above the mark is written once more, because it may never have reached the disk: after
-a sync that failed Linux takes the pages for clean, shows them to every reader, and reports success
-to the next process that syncs.
+Records that are kept above the mark are rewritten, because they may never have reached the disk.
+After a failed sync, Linux marks the pages as clean, keeps serving them to readers, and reports
+success to the next process that syncs.
 
-Only segments that reach above the mark are read: usually just the newest. Older ones were synced
-and sealed before the mark passed them; their records are checked when they are first read, and all
-by `verify`. Behind the end of the log the newest segment is always made blank again, so bytes of a
-former tail can never be taken for records later on.
+Only segments that reach the mark are scanned, usually just the newest. Older segments were synced
+and sealed before the mark passed them. Their records are validated on first read, or by `verify`.
+The space after the end of the log is always zeroed, so that remains of an old tail can never be
+mistaken for records.
 """
 
 from __future__ import annotations
@@ -44,37 +44,37 @@ logger = logging.getLogger(__name__)
 
 _STEP_BYTES = 1 << 20
 
-Progress = Callable[[int, int], None]  # bytes done, bytes in all
+Progress = Callable[[int, int], None]  # bytes scanned, total bytes
 
 
 @dataclass(slots=True)
 class Examination:
-    """What was found on disk. `cut_at` is where a torn tail begins, None if there is none."""
+    """The result of a log scan. `cut_at` is the offset of a torn tail, or None."""
 
     segments: list[Segment] = field(default_factory=list)
-    scanned_from: int = 0  # place in `segments` of the first that was read in full
+    scanned_from: int = 0  # index in `segments` of the first fully scanned segment
     last_index: int = 0
     last_term: int = 0
-    record_count: int = 0  # of the segments that were read
+    record_count: int = 0  # in the scanned segments only
     cut_at: int | None = None
     cut_reason: ScanStop | None = None
-    dropped: list[Segment] = field(default_factory=list)  # behind the cut
+    dropped: list[Segment] = field(default_factory=list)  # segments after `cut_at`
 
 
 def open_log(
     fs: FileSystem, directory: Path, config: StoreConfig, mark: DurableMark
 ) -> Examination:
-    """Examines the log and repairs its tail.
+    """Scan the log and repair its tail.
 
     Returns:
-        The segments in order; the last one is open for appending and blank behind its end. No
-        segments if the log is new.
+        The scan result. The last segment is open for appending and zeroed after its end. A new log
+        has no segments.
 
     Raises:
-        CorruptRecordError: See the module. Nothing has been changed then.
+        CorruptRecordError: Synced data is damaged. No segment has been changed.
         OSError: The disk failed.
 
-    Durability: everything in the returned segments is synced.
+    Durability: all records in the returned segments are synced.
     """
     remove_leftovers(fs, directory)
     found = examine(fs, directory, config, mark.offset)
@@ -85,17 +85,23 @@ def open_log(
             found.cut_reason.value if found.cut_reason else "",
             len(found.dropped),
         )
+    # Delete the segments after the cut durably before appending resumes. Otherwise a second power
+    # loss could restore one, and it would overlap newly confirmed records.
     for segment in reversed(found.dropped):
         segment.unmap()
         remove_segment(fs, directory, segment.base)
     if found.dropped:
         fs.sync_directory(directory)
+    # The previous process may have stopped on a failed sync, leaving records that are readable from
+    # the page cache but not on disk. Dirty their pages so that the syncs below write them.
     for segment in found.segments[found.scanned_from :]:
         _write_again(fs, segment, mark.offset or 0)
     for segment in found.segments[found.scanned_from : -1]:
         _seal(fs, segment)
     if found.segments:
         reopen(fs, found.segments[-1], config)
+        # All kept records are synced now. The replica may confirm them, so the mark must protect
+        # them from being truncated by a later recovery.
         mark.raise_to(found.segments[-1].end)
         mark.sync()
     return found
@@ -111,22 +117,24 @@ def examine(
     everything: bool = False,
     progress: Progress | None = None,
 ) -> Examination:
-    """Reads the log without changing it.
+    """Scan the log without modifying it.
 
     Args:
-        fs: Where it lies.
-        directory: Likewise.
-        config: For its limits.
-        mark_offset: The durable mark, None if there is none.
-        into: Receives what is found, so that the caller has it also after an error.
-        everything: Whether to check the sealed segments as well.
+        fs: The file system.
+        directory: The log directory.
+        config: Supplies the record size limit.
+        mark_offset: The durable mark, or None if it is missing.
+        into: The result to fill in, so that the caller has partial results after an error.
+        everything: Also scan the sealed segments below the mark.
         progress: Called after each segment.
 
     Raises:
-        CorruptRecordError: The first bad place.
+        CorruptRecordError: Describes the first damage found.
     """
     found = into if into is not None else Examination()
     found.segments = segments = list_segments(fs, directory, config)
+    # A positive mark proves that records were synced. Starting with an empty log would silently
+    # forget entries that this replica has confirmed.
     if not segments:
         if mark_offset:
             path = str(directory / segment_name(0))
@@ -136,21 +144,23 @@ def examine(
         if mark_offset:
             path = str(directory / segment_name(mark_offset))
             raise CorruptRecordError(path, mark_offset, Corruption.MISSING_SEGMENT)
-        # Nothing was ever synced, and the name of the first file was lost with the power.
+        # The mark is 0, so no record is known to be synced. A power loss dropped the first
+        # segment's directory entry but kept a later one. The whole log is a torn tail.
         found.cut_at, found.cut_reason = 0, ScanStop.BLANK
         found.dropped, found.segments = segments, []
         return found
     trusted = 0
     while trusted < len(segments) - 1 and not everything and mark_offset is not None:
         if segments[trusted + 1].base >= mark_offset:
-            break  # the mark passes the end of a segment only after that was sealed
+            break  # only a segment that ends below the mark is known to be sealed
         trusted += 1
     for place in range(trusted):
         _trust(fs, segments[place], segments[place + 1].base)
     found.scanned_from = trusted
     _scan_from(found, trusted, config, mark_offset, progress)
     if trusted and not segments[trusted].count:
-        # What was scanned holds nothing, so it does not tell where the log's last entry is.
+        # The scanned segment is empty, as after a crash right after a roll. The last entry is in
+        # the previous segment.
         trusted -= 1
         _scan_sealed(found, segments[trusted])
     for place in range(trusted):
@@ -162,7 +172,7 @@ def examine(
 
 
 def list_segments(fs: FileSystem, directory: Path, config: StoreConfig) -> list[Segment]:
-    """Returns the segments in order, with nothing but their names and sizes known."""
+    """Return the segments in order, with only their base offsets and file sizes set."""
     segments = []
     for name in fs.list_directory(directory):
         base = parse_segment_name(name)
@@ -181,26 +191,28 @@ def list_segments(fs: FileSystem, directory: Path, config: StoreConfig) -> list[
 
 
 def remove_segment(fs: FileSystem, directory: Path, base: int) -> None:
-    """Removes a segment and its index, if they are there; durable after the directory is synced."""
+    """Delete a segment and its index if they exist. Durable after a directory sync."""
     for name in (segment_name(base) + SUFFIX, segment_name(base)):
         with contextlib.suppress(FileNotFoundError):
             fs.remove(directory / name)
 
 
 def reopen(fs: FileSystem, segment: Segment, config: StoreConfig) -> None:
-    """Opens the newest segment for appending and makes everything behind its end blank.
+    """Open the newest segment for appending and zero the space after its last record.
 
-    Where the disk is too full to allocate space the segment is opened without room.
+    If the disk is full, the segment is opened without free capacity.
 
     Durability: synced on return.
     """
     with contextlib.suppress(FileNotFoundError):
+        # The segment is about to change, so an index from an earlier seal becomes stale.
         fs.remove(segment.path.with_name(segment.path.name + SUFFIX))
     segment.unmap()
     if segment.file is None:
         segment.file = fs.open(segment.path)
     size_bytes = fs.size(segment.file)
-    # A new tail of zeros, not a written one: what was there is gone whatever it was.
+    # Truncate and reallocate to zero the tail. Otherwise a valid old record beyond the cut could
+    # line up with later appends, and the next recovery would accept it.
     fs.truncate(segment.file, segment.length)
     segment.capacity = segment.length
     for wanted in (max(size_bytes, config.segment_bytes), size_bytes):
@@ -212,7 +224,7 @@ def reopen(fs: FileSystem, segment: Segment, config: StoreConfig) -> None:
 
 
 def remove_leftovers(fs: FileSystem, directory: Path) -> None:
-    """Removes half-made index files and those whose segment is gone."""
+    """Delete temporary index files and index files without a segment."""
     names = set(fs.list_directory(directory))
     for name in sorted(names):
         if name.endswith(TEMPORARY_SUFFIX) or (
@@ -224,7 +236,7 @@ def remove_leftovers(fs: FileSystem, directory: Path) -> None:
 
 
 def _write_again(fs: FileSystem, segment: Segment, offset: int) -> None:
-    """Writes the records from this physical offset on, and what shares its page, as they are."""
+    """Rewrite the segment from the page containing `offset`, so the next sync flushes it."""
     if offset >= segment.end:
         return
     position = max(0, offset - segment.base) // PAGE_BYTES * PAGE_BYTES
@@ -259,12 +271,18 @@ def _scan_from(
             progress(segment.end - segments[first].base, total)
         at = segment.end
         is_whole = scanner.position == limit if limit is not None else _is_clean(stop)
+        # A clean end of the last segment is acceptable only at or above the mark. Below the mark,
+        # zeros or a short file mean that synced records have vanished.
         if is_whole and (limit is not None or mark_offset is None or at >= mark_offset):
             continue
+        # A crash cannot damage synced bytes. Truncating here could drop a committed entry, and this
+        # replica could then help to elect a leader that lacks the entry.
         if mark_offset is not None and at < mark_offset:
             raise CorruptRecordError(str(segment.path), at, _reason(stop, scanner.position, limit))
+        # Without a mark, a valid record after the damage may have been confirmed. Refuse to guess.
         if mark_offset is None and _follows(segments[place:], scanner.position, config):
             raise CorruptRecordError(str(segment.path), at, _reason(stop, scanner.position, limit))
+        # Torn tail: the crash interrupted a write or a sync. Discard everything from here on.
         found.cut_at, found.cut_reason = at, stop
         found.dropped = segments[place + 1 :]
         del segments[place + 1 :]
@@ -273,7 +291,7 @@ def _scan_from(
 
 
 def _follows(segments: list[Segment], position: int, config: StoreConfig) -> bool:
-    """Says whether a valid record lies behind this place, in this segment or a later one."""
+    """Return whether a valid record follows `position`, in the first or a later segment."""
     start = position + 1
     for segment in segments:
         view = segment.whole_view()
@@ -286,12 +304,12 @@ def _follows(segments: list[Segment], position: int, config: StoreConfig) -> boo
 
 def _has_room(fs: FileSystem, segment: Segment, growth_bytes: int, config: StoreConfig) -> bool:
     if growth_bytes <= 0:
-        return True  # this much it had before
+        return True  # the file already had this size
     return fs.free_bytes(segment.path.parent) - config.disk_free_bytes_min >= growth_bytes
 
 
 def _try_allocate(fs: FileSystem, file: int, length: int, wanted: int) -> int:
-    """Returns the capacity reached: `wanted`, or `length` if the disk is too full."""
+    """Try to allocate `wanted` bytes. Return the capacity: `length` if the disk is full."""
     try:
         fs.allocate(file, wanted)
     except OSError as error:
@@ -315,7 +333,7 @@ def _reason(stop: ScanStop, position: int, limit: int | None) -> Corruption:
 
 
 def _scan_sealed(found: Examination, segment: Segment) -> None:
-    """Reads a sealed segment in full to learn its last entry."""
+    """Scan a whole sealed segment to find the log's last entry."""
     scanner, stop = segment.scan(index=0, term=0)
     if stop is not ScanStop.END or not scanner.position:
         at = segment.base + scanner.position
@@ -334,12 +352,13 @@ def _read_header(fs: FileSystem, segment: Segment) -> bytes:
 
 
 def _trust(fs: FileSystem, segment: Segment, end: int) -> None:
-    """Takes a sealed segment as it is after a look at its size and first header.
+    """Accept a sealed segment after checking only its size and its first header.
 
-    That header is not checked, so no term is taken from it: see `Segment.term_at`.
+    The header's checksum is not verified, so `Segment.term_at` never uses this term.
     """
     length = end - segment.base
     path = str(segment.path)
+    # Invariant: a sealed segment ends exactly where the next segment begins.
     if segment.capacity < length:
         raise CorruptRecordError(path, segment.base + segment.capacity, Corruption.MISSING_SEGMENT)
     if segment.capacity > length:
@@ -358,7 +377,7 @@ def _trust(fs: FileSystem, segment: Segment, end: int) -> None:
 
 
 def _seal(fs: FileSystem, segment: Segment) -> None:
-    """Finishes the sealing of a segment that a crash has interrupted."""
+    """Finish sealing a segment after a crash interrupted the seal."""
     file = fs.open(segment.path)
     try:
         fs.truncate(file, segment.length)

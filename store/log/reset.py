@@ -1,4 +1,4 @@
-"""Replacing a whole log by one that begins with a given record."""
+"""Replacement of the whole log with a single record, for installing a snapshot."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from store.log.segment import parse_segment_name, segment_name
 def reset_files(
     fs: FileSystem, directory: Path, config: StoreConfig, mark: DurableMark, record: bytes
 ) -> None:
-    """Removes all segments and makes one that holds just this record, where it says it belongs.
+    """Delete all segments and create one that contains only `record`, at the record's offset.
 
-    Nobody may have the segments open. Interrupted at any point, it must be run again before the
-    log is opened; the caller remembers that. Term and vote stay.
+    No segment may be open. The reset is not atomic: the caller must persist its intent first, and
+    repeat the reset after a crash before it opens the log. Term and vote are kept.
 
     Raises:
         OSError: The disk failed or is full.
@@ -28,14 +28,14 @@ def reset_files(
     Durability: synced on return.
     """
     entries = decode_records(memoryview(record), config.record_bytes_max)
-    invariant(len(entries) == 1, "a log is reset to one record", count=len(entries))
+    invariant(len(entries) == 1, "reset requires exactly one record", count=len(entries))
     base = stamped_offsets(entries)[0]
     for name in fs.list_directory(directory):
         if parse_segment_name(name.removesuffix(SUFFIX)) is not None:
             with contextlib.suppress(FileNotFoundError):
                 fs.remove(directory / name)
     fs.sync_directory(directory)
-    # Room for more is allocated at the opening, if there is any.
+    # Recovery allocates the rest of the segment when the log is opened.
     file = fs.create(directory / segment_name(base), len(record))
     try:
         fs.write(file, 0, [record])
@@ -43,11 +43,13 @@ def reset_files(
     finally:
         fs.close(file)
     fs.sync_directory(directory)
+    # Set the mark last, once the record is synced. Until then, the mark describes the old log,
+    # which is why an interrupted reset must be repeated before recovery runs.
     mark.lower_to(base + len(record))
 
 
 def reset_directory(fs: FileSystem, directory: Path, config: StoreConfig, record: bytes) -> None:
-    """Does the same to a log that is not open. The caller holds the data directory."""
+    """Run `reset_files` on a closed log. The caller must have locked the data directory."""
     fs.make_directory(directory)
     mark = DurableMark.open(fs, directory)
     try:

@@ -1,4 +1,4 @@
-"""One file of the CommitLog: where its records are, and reading them through a mapping."""
+"""A segment file of the CommitLog: its record index and memory-mapped reads."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from store.log.record import (
 
 NAME_DIGITS = 20
 SCAN_STEP_BYTES = 8 << 20
-# A mapping's pages count as this process's memory, so they are given back after every so many
-# bytes read. A read away from the last one also maps its neighbourhood (the kernel's fault-around).
+# Mapped pages count toward the process's RSS, so they are released after this many bytes have been
+# read. A non-sequential read also maps neighbouring pages (the kernel's fault-around).
 _RELEASE_AFTER_BYTES = 4 << 20
 _FAULT_AROUND_BYTES = 64 << 10
 
 
 def segment_name(base: int) -> str:
-    """Returns the file name of the segment that begins at this physical offset."""
+    """Return the file name of the segment with this base offset."""
     return f"{base:0{NAME_DIGITS}d}"
 
 
 def parse_segment_name(name: str) -> int | None:
-    """Returns the base offset, or None if this is not the name of a segment."""
+    """Return the base offset, or None if `name` is not a segment file name."""
     return int(name) if len(name) == NAME_DIGITS and name.isascii() and name.isdigit() else None
 
 
 class SegmentFacts(NamedTuple):
-    """Where a segment lies: physical offsets [base, end), log indexes first to last."""
+    """A segment's physical offsets [base, end) and log indexes [first_index, last_index]."""
 
     base: int
     end: int
@@ -46,15 +46,15 @@ class SegmentFacts(NamedTuple):
 
 
 class Segment:
-    """A segment that is open for appending, is being sealed, or is sealed.
+    """A segment file, which is active, being sealed, or sealed.
 
     Attributes:
-        base: Physical offset of its first byte.
-        length: Bytes of records written. Invariant: sum of its records' sizes.
-        capacity: Bytes allocated; `length` once sealed.
-        first_index: Of its first record; meaningless while `count` is 0.
-        count: Records held.
-        file: For writing; None once sealed.
+        base: Physical offset of the first byte.
+        length: Total size of the records.
+        capacity: Allocated size. Equals `length` once sealed.
+        first_index: Log index of the first record. Undefined while `count` is 0.
+        count: Number of records.
+        file: Descriptor for writing, or None once sealed.
     """
 
     def __init__(self, fs: FileSystem, path: Path, base: int, *, record_bytes_max: int) -> None:
@@ -66,13 +66,13 @@ class Segment:
         self.count = 0
         self.first_term = 0
         self.file: int | None = None
-        self.term_runs: list[tuple[int, int]] | None = None  # None: read them from the headers
+        self.term_runs: list[tuple[int, int]] | None = None  # None: read terms from the headers
         self._fs = fs
         self._record_bytes_max = record_bytes_max
-        self._positions: Positions | None = None  # array: in memory; view: of the index mapping
+        self._positions: Positions | None = None  # in-memory array or mapped index file
         self._mapping: Mapping | None = None
         self._index_mapping: Mapping | None = None
-        self._checked = bytearray()  # one bit a record: its checksum was found right
+        self._checked = bytearray()  # one bit per record: checksum verified
         self._touched_bytes = 0
         self._touched_until = 0
 
@@ -82,34 +82,34 @@ class Segment:
 
     @property
     def end(self) -> int:
-        """Returns the physical offset one past its last record."""
+        """The physical offset just after the last record."""
         return self.base + self.length
 
     @property
     def last_index(self) -> int:
-        """Returns the index of its last record; `first_index` - 1 if it is empty."""
+        """The index of the last record, or `first_index - 1` if the segment is empty."""
         return self.first_index + self.count - 1
 
     def facts(self) -> SegmentFacts:
-        """Returns where it lies."""
+        """Return the segment's offset and index ranges."""
         return SegmentFacts(self.base, self.end, self.first_index, self.last_index)
 
     @property
     def is_mapped(self) -> bool:
-        """Says whether the file is mapped."""
+        """Whether the file is memory-mapped."""
         return self._mapping is not None
 
-    # --- writing: only the place is kept here, the bytes are the caller's affair ----------------
+    # --- bookkeeping for writes (the caller does the I/O) ---------------------------------------
 
     def begin(self, file: int, capacity: int) -> None:
-        """Makes this an empty segment that is open for appending."""
+        """Initialize the segment as empty and open for appending."""
         self.file = file
         self.capacity = capacity
         self._positions = array("I")
         self.term_runs = []
 
     def adopt_scan(self, scanner: RecordScanner) -> None:
-        """Takes over what a scan of the file has found."""
+        """Initialize the segment from a scan of its file."""
         self.length = scanner.position
         self.count = len(scanner.positions)
         self.term_runs = scanner.term_runs
@@ -120,7 +120,7 @@ class Segment:
             self.first_term = scanner.term_runs[0][1]
 
     def add(self, index: int, term: int, size_bytes: int) -> None:
-        """Notes a record that was written at `length`."""
+        """Register a record that was written at position `length`."""
         positions, runs = self._positions, self.term_runs
         if not isinstance(positions, array) or runs is None:
             invariant(False, "appending to a sealed segment", segment=self)
@@ -135,7 +135,7 @@ class Segment:
         self.length += size_bytes
 
     def cut(self, index: int) -> None:
-        """Forgets this record and all behind it; the file is the caller's affair."""
+        """Forget all records from `index` on. The caller truncates the file."""
         positions, runs = self.positions(), self._term_runs_before(index)
         keep = index - self.first_index
         self.length = positions[keep] if keep < self.count else self.length
@@ -148,9 +148,9 @@ class Segment:
         self.first_index = self.first_term = 0
 
     def save_index(self) -> bool:
-        """Writes the index file of this sealed segment; False if that failed, which is no harm.
+        """Write the index file of this sealed segment. Return False on a (harmless) failure.
 
-        Concurrency: the sync thread, while the loop only reads.
+        Runs on the sync thread. The event loop only reads the segment meanwhile.
         """
         positions = self._positions
         if not isinstance(positions, array):
@@ -159,37 +159,37 @@ class Segment:
         return save_index(self._fs, self.path, data)
 
     def drop_positions(self) -> None:
-        """Frees the memory of a sealed segment's positions; they are in the index file now."""
+        """Free a sealed segment's in-memory positions once they are in the index file."""
         if isinstance(self._positions, array):
             self._positions = None
         if self.term_runs is not None and len(self.term_runs) > 1:
             self.term_runs = None
 
-    # --- finding --------------------------------------------------------------------------------
+    # --- lookup ---------------------------------------------------------------------------------
 
     def positions(self) -> Positions:
-        """Returns where its records begin; maps or remakes the index file if need be.
+        """Return the record positions, mapping or rebuilding the index file if necessary.
 
         Raises:
-            CorruptRecordError: The index had to be made anew and the segment is damaged.
+            CorruptRecordError: Rebuilding the index found a damaged record.
         """
         if self._positions is None:
             self._positions = self._load_positions()
         return self._positions
 
     def bounds(self, index: int) -> tuple[int, int]:
-        """Returns [start, stop) of a record, relative to the segment."""
+        """Return a record's [start, stop), relative to the segment."""
         positions = self.positions()
         place = index - self.first_index
         stop = positions[place + 1] if place + 1 < self.count else self.length
         return positions[place], stop
 
     def index_at(self, physical_offset: int) -> int:
-        """Returns the index of the record that holds this byte."""
+        """Return the index of the record that contains `physical_offset`."""
         return self.first_index + bisect_right(self.positions(), physical_offset - self.base) - 1
 
     def last_within(self, index: int, bytes_max: int) -> int:
-        """Returns the last index such that [index, it] has at most `bytes_max` bytes, or index."""
+        """Return the last index that fits in `bytes_max` from `index`, at least `index`."""
         positions = self.positions()
         place = index - self.first_index
         limit = positions[place] + bytes_max
@@ -198,11 +198,13 @@ class Segment:
         return max(index, self.first_index + bisect_right(positions, limit) - 2)
 
     def term_at(self, index: int) -> int:
-        """Returns the term of a record that it holds.
+        """Return the term of a record in this segment.
+
+        The term never comes from an unverified header. A damaged term would look like a conflict
+        with the leader's log, and the follower would truncate entries that it has confirmed.
 
         Raises:
-            CorruptRecordError: The record is not what was written. A follower that took another
-                term for it would cut off what it has confirmed.
+            CorruptRecordError: The record is damaged.
         """
         runs = self.term_runs
         if runs is None:
@@ -213,13 +215,13 @@ class Segment:
     # --- reading --------------------------------------------------------------------------------
 
     def read(self, first: int, last: int) -> memoryview:
-        """Returns the bytes of the records [first, last], each checked once per mapping.
+        """Return the records [first, last], validating each once per mapping.
 
         Returns:
-            A read-only view of the mapped file. It stays valid until these records are truncated.
+            A read-only view of the mapped file, valid until the records are truncated.
 
         Raises:
-            CorruptRecordError: A record is not what was written.
+            CorruptRecordError: A record is damaged.
         """
         start, stop = self.bounds(first)[0], self.bounds(last)[1]
         view = self._view(start, stop)
@@ -229,19 +231,19 @@ class Segment:
         return view
 
     def entries(self, first: int, last: int) -> StoredEntries:
-        """Returns the entries [first, last] as views of the mapped file. Raises as `read`."""
+        """Return the entries [first, last] as views of the mapped file. Raises like `read`."""
         start, stop = self.bounds(first)[0], self.bounds(last)[1]
         view = self._view(start, stop)
         found = StoredEntries(view, self.base + start, first)
         if len(found) <= last - first:
-            self._check(first + len(found), view, start)  # says what is wrong with it
-            invariant(False, "a record was refused without a reason", segment=self)
+            self._check(first + len(found), view, start)  # raises with the exact defect
+            invariant(False, "record failed only the bulk validation", segment=self)
         return found
 
     def scan(self, *, index: int, term: int) -> tuple[RecordScanner, ScanStop]:
-        """Checks every record from the start of the file. `index` and `term` are the last before.
+        """Validate all records. `index` and `term` belong to the entry before this segment.
 
-        Cost: reads the whole file once, without keeping it in memory.
+        Cost: reads the whole file once, without keeping it resident.
         """
         scanner = RecordScanner(
             self.whole_view(),
@@ -257,19 +259,19 @@ class Segment:
                 return scanner, stop
 
     def whole_view(self) -> memoryview:
-        """Returns the whole file, allocated space included."""
-        # Mapped before the segment was sealed, there is more than the file still has: to look at
-        # that would end the process.
+        """Return a view of the whole file, including unused capacity."""
+        # A mapping created before the seal extends past the end of the truncated file. Accessing
+        # that part would raise SIGBUS.
         return self._map().view[: self.capacity] if self.capacity else memoryview(b"")
 
     def release_pages(self) -> None:
-        """Gives mapped memory back; views that were handed out stay valid."""
+        """Release the mapping's resident pages. Exported views stay valid."""
         if self._mapping is not None:
             self._mapping.release_pages()
         self._touched_bytes = 0
 
     def unmap(self) -> None:
-        """Lets go of the mappings; of a sealed segment also of what was learned about it."""
+        """Unmap the segment and its index file, and forget which records were validated."""
         if self._mapping is not None:
             self._mapping.close()
             self._mapping = None
@@ -283,7 +285,7 @@ class Segment:
         self._touched_bytes = 0
 
     def close(self) -> None:
-        """Unmaps and closes the file, without syncing it."""
+        """Unmap and close the file without syncing it."""
         self.unmap()
         if self.file is not None:
             file, self.file = self.file, None
@@ -292,7 +294,7 @@ class Segment:
     # --- private --------------------------------------------------------------------------------
 
     def _term_runs_before(self, index: int) -> list[tuple[int, int]]:
-        """Returns (first index, term) of each run of equal terms, reading records if need be."""
+        """Return (first index, term) for each term before `index`, reading records if needed."""
         if self.term_runs is not None:
             return [run for run in self.term_runs if run[0] < index]
         runs: list[tuple[int, int]] = []

@@ -1,4 +1,4 @@
-"""The newest records in memory, within a limit of bytes. Pure."""
+"""A size-limited in-memory cache of the newest log entries. No I/O."""
 
 from __future__ import annotations
 
@@ -6,35 +6,35 @@ from bisect import bisect_right
 
 from store.log.record import LogEntry
 
-_ENTRY_OVERHEAD_BYTES = 400  # objects that accompany one entry
+_ENTRY_OVERHEAD_BYTES = 400  # Python object overhead per entry
 _COMPACT_AT = 1024
 
 
 class TailCache:
-    """A queue of consecutive entries, found by index or by physical offset.
+    """A FIFO of consecutive entries, with lookup by index or by physical offset.
 
-    Holding entries, not bytes, makes the leader's own apply and replication free of parsing.
+    It stores decoded entries, so the leader applies and replicates them without parsing.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._entries: list[LogEntry | None] = []
-        self._starts: list[int] = []  # physical offsets, parallel to the entries
-        self._head = 0  # evicted entries still in the lists; they are cut off in batches
-        self.first_index = 0  # of the oldest entry held; meaningless while empty
-        self.offset_min = 0  # likewise its physical offset
+        self._starts: list[int] = []  # physical offsets, parallel to `_entries`
+        self._head = 0  # number of evicted slots, which are removed in batches
+        self.first_index = 0  # of the oldest cached entry; undefined while empty
+        self.offset_min = 0  # physical offset of the same entry
 
     def __len__(self) -> int:
         return len(self._entries) - self._head
 
     @property
     def size_bytes(self) -> int:
-        """Returns the memory that counts against the limit."""
+        """The memory use that counts toward the limit."""
         return self._bytes
 
     def add(self, entry: LogEntry, physical_offset: int) -> None:
-        """Adds the entry that follows the newest and evicts the oldest beyond the limit."""
+        """Append the next entry and evict the oldest entries while over the limit."""
         if self._head == len(self._entries):
             self.clear()
             self.first_index = entry.index
@@ -46,14 +46,14 @@ class TailCache:
             self._evict()
 
     def get(self, index: int) -> LogEntry | None:
-        """Returns the entry, or None if it is not held."""
+        """Return the entry, or None if it is not cached."""
         place = index - self.first_index
         if place < 0 or place >= len(self._entries) - self._head:
             return None
         return self._entries[self._head + place]
 
     def find(self, physical_offset: int) -> tuple[LogEntry, int] | None:
-        """Returns the entry whose record holds this byte and where that record begins."""
+        """Return the last entry starting at or before `physical_offset`, and its offset."""
         if self._head == len(self._entries) or physical_offset < self.offset_min:
             return None
         place = bisect_right(self._starts, physical_offset, self._head) - 1
@@ -63,7 +63,7 @@ class TailCache:
         return entry, self._starts[place]
 
     def truncate_from(self, index: int) -> None:
-        """Drops this entry and all newer ones."""
+        """Remove all entries from `index` on."""
         keep = max(self._head, self._head + index - self.first_index)
         for entry in self._entries[keep:]:
             if entry is not None:
@@ -72,12 +72,12 @@ class TailCache:
         del self._starts[keep:]
 
     def drop_before(self, index: int) -> None:
-        """Drops all entries before this one."""
+        """Remove all entries before `index`."""
         while len(self) and self.first_index < index:
             self._evict()
 
     def clear(self) -> None:
-        """Drops everything."""
+        """Remove all entries."""
         self._entries.clear()
         self._starts.clear()
         self._head = 0

@@ -1,4 +1,4 @@
-"""A full check of a log on disk, for people and tools."""
+"""A read-only integrity check of a whole log."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from store.log.durable_mark import DurableMark
 
 @dataclass(frozen=True, kw_only=True)
 class VerifyReport:
-    """What a full check has found.
+    """The result of an integrity check.
 
     Attributes:
-        record_count: Valid records, up to the problem if there is one.
-        size_bytes: Their bytes.
-        problem: The first bad place; None if all is well.
-        torn_tail_at: Physical offset of a torn tail, which opening the log would cut.
+        record_count: Number of valid records before the first problem.
+        size_bytes: Total size of the valid records.
+        problem: The first corruption found, or None.
+        torn_tail_at: Physical offset of a torn tail, which opening the log would truncate.
     """
 
     record_count: int
@@ -37,12 +37,12 @@ def verify_directory(
     *,
     progress: recovery.Progress | None = None,
 ) -> VerifyReport:
-    """Checks every record of a log without changing anything. The log may be open elsewhere.
+    """Validate every record without modifying the log, which may be open in another process.
 
     Raises:
         DiskFailureError: The files cannot be read.
 
-    Cost: reads the whole log; blocks for as long as that takes.
+    Cost: blocks while it reads the whole log.
     """
     directory, config, fs = Path(directory), config or StoreConfig(), fs or OsFileSystem()
     found = recovery.Examination()
@@ -68,7 +68,7 @@ def verify_directory(
 
 
 def open_error(directory: Path, error: OSError) -> StoreError:
-    """Returns the typed form of an error met while a log was opened."""
+    """Convert an `OSError` from opening a log into a `StoreError`."""
     if error.errno in NO_SPACE_ERRNOS:
         return DiskFullError(f"no space to open the log in {directory}: {error}")
     return DiskFailureError(f"cannot use {directory}: {error}")

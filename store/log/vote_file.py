@@ -1,4 +1,4 @@
-"""Term and vote: the few bytes that keep a replica from voting twice in one term."""
+"""The vote file: the persistent Raft state that prevents voting twice in one term."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ FILE_NAME = "vote"
 _FILE_BYTES = 2048
 _NAME_BYTES_MAX = 1024
 
-# The file, 2048 bytes, big endian. The checksum is the CRC-32 of term, length and name. A length
-# of 0xFFFF means that no vote was given in this term. What lies behind the name means nothing.
+# The file is 2048 bytes, big endian. The checksum is the CRC-32 of term, length and name. A length
+# of 0xFFFF means no vote in this term. The bytes after the name are undefined.
 #
 #    0       4          8      16       18
 #    +-------+----------+------+--------+-------------+----
@@ -34,14 +34,14 @@ _NO_VOTE = 0xFFFF
 
 
 class Vote(NamedTuple):
-    """The term a replica is in and whom it voted for in that term."""
+    """A replica's current term and the candidate it voted for in that term."""
 
     term: int
     voted_for: str | None
 
 
 def encode_vote(vote: Vote) -> bytes:
-    """Returns the content of the vote file."""
+    """Encode a vote file, without padding."""
     name = b"" if vote.voted_for is None else vote.voted_for.encode("utf-8")
     invariant(len(name) <= _NAME_BYTES_MAX and vote.term >= 0, "vote cannot be stored", vote=vote)
     length = _NO_VOTE if vote.voted_for is None else len(name)
@@ -50,7 +50,7 @@ def encode_vote(vote: Vote) -> bytes:
 
 
 def decode_vote(data: bytes) -> Vote | Corruption:
-    """Returns the vote, or what is wrong with the bytes."""
+    """Return the vote, or the kind of corruption found."""
     if len(data) < _HEADER.size:
         return Corruption.TRUNCATED_HEADER
     magic, checksum, term, length = _HEADER.unpack_from(data)
@@ -70,11 +70,11 @@ def decode_vote(data: bytes) -> Vote | Corruption:
 
 
 def load_vote(fs: FileSystem, directory: Path) -> Vote | None:
-    """Returns the stored vote, or None if there never was one.
+    """Return the stored vote, or None if the file does not exist.
 
     Raises:
-        CorruptRecordError: The file is damaged. It is replaced in one step, so no crash explains
-            that, and a replica that has forgotten its vote must not vote.
+        CorruptRecordError: The file is damaged. A crash cannot cause this, because the file is
+            replaced atomically. A replica that has lost its vote could vote twice in a term.
     """
     data = read_file(fs, directory / FILE_NAME, _FILE_BYTES)
     if data is None:
@@ -86,10 +86,11 @@ def load_vote(fs: FileSystem, directory: Path) -> Vote | None:
 
 
 def settle_vote(fs: FileSystem, directory: Path, stored: Vote | None, last_term: int) -> Vote:
-    """Returns the vote to begin with, durable.
+    """Return the vote to start with, repairing the file if it is older than the log.
 
-    A record's term is a lower bound: the replica was in that term when it took the record. If the
-    file is missing or older, somebody has tampered with it.
+    Invariant: the stored term is at least the term of the last record, because a replica persists a
+    term before it accepts records of that term. A missing or older file was therefore changed from
+    outside.
     """
     if stored is not None and stored.term >= last_term:
         return stored
@@ -101,11 +102,11 @@ def settle_vote(fs: FileSystem, directory: Path, stored: Vote | None, last_term:
 
 
 def save_vote(fs: FileSystem, directory: Path, vote: Vote) -> None:
-    """Replaces the stored vote.
+    """Replace the stored vote atomically.
 
     Raises:
-        OSError: The old vote still stands.
-        DiskFailureError: It is not known which of the two would survive a loss of power.
+        OSError: The old vote is still in place.
+        DiskFailureError: The directory sync failed. Either vote may survive a power loss.
 
     Durability: synced on return.
     """

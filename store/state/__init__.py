@@ -1,1 +1,1 @@
-"""What applied log entries have made, in LMDB; and its snapshots."""
+"""The replicated state in LMDB, derived from applied log entries, and its snapshots."""

@@ -39,15 +39,15 @@ class CleanMark(NamedTuple):
     clean: bool
 
     def trusts(self, cache_id: str) -> bool:
-        """Returns whether the environment is intact, given the current page cache id.
+        """Return whether the environment is intact, given the current page cache id.
 
-        An unknown (empty) id matches nothing: only a clean mark is trusted then.
+        An unknown (empty) id never matches, so only a clean mark is trusted in that case.
         """
         return self.clean or (bool(cache_id) and self.cache_id == cache_id)
 
 
 def page_cache_id(directory: Path) -> str:
-    """Returns an id that changes at every boot and every new mount of a directory's file system.
+    """Return an id that changes on every reboot and remount of the directory's file system.
 
     ext4 and XFS create /sys/fs/TYPE/DEVICE when they load a superblock and remove it when they
     drop the superblock with its page cache. The inode number of that entry therefore identifies
@@ -72,13 +72,13 @@ def page_cache_id(directory: Path) -> str:
 
 
 def encode_mark(mark: CleanMark) -> bytes:
-    """Returns the mark as stored."""
+    """Encode the mark."""
     text = f"{_HEAD}\nboot_id {mark.cache_id}\nclean {int(mark.clean)}\n".encode()
     return text + b"crc %08x\n" % zlib.crc32(text)
 
 
 def decode_mark(data: bytes) -> CleanMark | None:
-    """Returns the mark, or None if the bytes are not one."""
+    """Decode a mark, or return None if `data` is invalid."""
     text, separator, crc = data.rpartition(b"crc ")
     if not separator or crc != b"%08x\n" % zlib.crc32(text):
         return None
@@ -89,7 +89,7 @@ def decode_mark(data: bytes) -> CleanMark | None:
 
 
 def read_mark(path: Path) -> CleanMark | None:
-    """Returns the mark in a file, or None if there is none or it is damaged."""
+    """Read the mark, or return None if the file is missing or damaged."""
     try:
         with path.open("rb") as file:
             return decode_mark(file.read(_MARK_BYTES_MAX))
@@ -98,10 +98,10 @@ def read_mark(path: Path) -> CleanMark | None:
 
 
 def write_mark(path: Path, mark: CleanMark) -> None:
-    """Overwrites the mark in a file, for which a full disk needs no room.
+    """Overwrite the mark in place, which also works on a full disk.
 
-    Durability: synced on return; a crash leaves the old mark, the new one, or one that is damaged
-    and therefore not trusted.
+    Durability: synced on return. A crash leaves the old mark, the new mark, or a damaged mark,
+    which is not trusted.
     """
     data = encode_mark(mark)
     is_new = not path.exists()

@@ -1,8 +1,7 @@
-"""Small tables of the state that features keep beside messages: plain rows of bytes in LMDB.
+"""Key-value tables in LMDB for broker features such as locks, transactions and pop.
 
-A feature owns one database and what its keys and values mean; this module only gives it a view of
-its rows inside a write batch, in which it sees what the batch has changed already, so that applying
-a log entry may read, decide and write.
+Each feature owns one database and defines the encoding of its rows. Within a write batch, reads see
+the batch's own changes, so applying a log entry can read, modify and write a row.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ ROW_DATABASES: Final = (
     RECALLS,
 )
 
-_ROW_ROOM_BYTES: Final = 4096  # one touched page for each changed row, as an estimate
+_ROW_ROOM_BYTES: Final = 4096  # estimate: each changed row dirties one page
 
 
 class RowReader:
-    """Reads rows as committed. One LMDB read transaction for each call."""
+    """A reader of committed rows. Each call uses its own LMDB read transaction."""
 
     _keepers: tuple[Callable[[], None], ...] = ()
 
@@ -47,33 +46,33 @@ class RowReader:
         self._environment = environment
 
     def on_replaced(self, callback: Callable[[], None]) -> None:
-        """Calls back whenever a snapshot has taken the place of the whole state.
+        """Register a callback that runs after a snapshot has replaced the whole state.
 
-        For everybody who keeps in memory what he has read of the state: no entry tells him what is
-        different. Those who came first are told first.
+        Components that cache state must reload it then, because no log entry describes the change.
+        Callbacks run in registration order.
         """
         self._keepers = (*self._keepers, callback)
 
     def replaced(self) -> None:
-        """Tells those who keep something; for the store, which has just been replaced."""
+        """Run the `on_replaced` callbacks. Called by the store."""
         for tell in self._keepers:
             tell()
 
     def get(self, database: str, key: bytes) -> bytes | None:
-        """Returns the value of a key, or None."""
+        """Return the value for `key`, or None."""
         with self._environment.read() as transaction:
             return transaction.get(key, db=self._environment.databases[database])
 
     def scan(
         self, database: str, prefix: bytes, *, start: bytes = b"", limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
-        """Returns the rows whose keys begin with a prefix, in order of their keys.
+        """Return the rows whose keys start with `prefix`, in key order.
 
         Args:
             database: One of `ROW_DATABASES`.
-            prefix: May be empty: all rows.
-            start: Begin with this key, prefix included, or the next one after it.
-            limit: At most so many.
+            prefix: The key prefix. An empty prefix matches all rows.
+            start: Inclusive lower bound on the full key.
+            limit: Maximum number of rows.
         """
         rows: list[tuple[bytes, bytes]] = []
         with self._environment.read() as transaction:
@@ -90,26 +89,26 @@ class RowReader:
 
 
 class RowChanges:
-    """Rows as one write batch sees and changes them."""
+    """A write batch's pending row changes, overlaid on the committed rows."""
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self._environment = environment
         self._reader = RowReader(environment)
-        # By database and key. None: deleted.
+        # Indexed by database and key. None marks a deletion.
         self._changes: dict[str, dict[bytes, bytes | None]] = defaultdict(dict)
         self._keys: dict[str, list[bytes]] = defaultdict(list)  # sorted
 
     def get(self, database: str, key: bytes) -> bytes | None:
-        """Returns the value of a key as this batch has made it, or None."""
+        """Return the value for `key`, including pending changes, or None."""
         changes = self._changes[database]
         return changes[key] if key in changes else self._reader.get(database, key)
 
     def put(self, database: str, key: bytes, value: bytes) -> None:
-        """Sets a row."""
+        """Insert or replace a row."""
         self._change(database, key, value)
 
     def delete(self, database: str, key: bytes) -> None:
-        """Removes a row, if there is one."""
+        """Delete a row if it exists."""
         self._change(database, key, None)
 
     def _change(self, database: str, key: bytes, value: bytes | None) -> None:
@@ -121,18 +120,16 @@ class RowChanges:
     def scan(
         self, database: str, prefix: bytes, *, start: bytes = b"", limit: int
     ) -> list[tuple[bytes, bytes]]:
-        """Returns rows by prefix in order of their keys, as this batch has made them.
+        """Return rows like `RowReader.scan`, including pending changes.
 
-        Args: as `RowReader.scan`.
-
-        Cost: of the rows returned and of those that this batch has removed before them.
+        Cost: proportional to the rows returned plus the pending deletions skipped.
         """
         changes, keys = self._changes[database], self._keys[database]
         stored = self._reader.scan(database, prefix, start=start, limit=limit)
         found: list[tuple[bytes, bytes]] = []
         at, place = 0, bisect_left(keys, max(prefix, start))
         while len(found) < limit:
-            if at == len(stored) == limit:  # there may be more
+            if at == len(stored) == limit:  # fetch the next page of committed rows
                 after = stored[-1][0] + b"\0"
                 stored, at = self._reader.scan(database, prefix, start=after, limit=limit), 0
             changed = keys[place] if place < len(keys) and keys[place].startswith(prefix) else None
@@ -151,7 +148,7 @@ class RowChanges:
 
     @property
     def bytes_estimate(self) -> int:
-        """About how many bytes of pages the changes touch."""
+        """The estimated size of the pages that the changes will dirty."""
         return sum(
             _ROW_ROOM_BYTES + 2 * len(value or b"")
             for changes in self._changes.values()
@@ -159,7 +156,7 @@ class RowChanges:
         )
 
     def execute(self, transaction: WriteTransaction) -> None:
-        """Writes the changes."""
+        """Write the changes in `transaction`."""
         for name, changes in self._changes.items():
             database = self._environment.databases[name]
             for key, value in sorted(changes.items(), key=lambda item: item[0]):

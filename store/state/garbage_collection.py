@@ -1,4 +1,7 @@
-"""Removes what deleted topics and retention have left behind, a bounded part a transaction."""
+"""Incremental removal of index data for deleted topics and expired messages.
+
+Each write transaction does a bounded amount of this work.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,11 @@ from store.state import keys
 from store.state.lmdb_env import Database, ReadCursor, WriteTransaction
 from store.state.metadata_cache import StateTables, Sweep
 
-# Pairs of deleted topics removed by one transaction: well under a millisecond.
+# Maximum rows that one transaction deletes per kind of garbage: well under a millisecond.
 GARBAGE_REMOVED_MAX: Final = 512
-# Index entries that one transaction looks at for messages that retention has removed: so many, and
-# more if it puts many. Then a pass is over before the index has grown by a quarter, however long it
-# is and however few transactions there are.
+# Key index entries that one transaction checks for expired messages: a minimum, or a multiple of
+# the entries it inserts. A pass thus ends before the index has grown by a quarter, regardless of
+# the index size and the number of transactions.
 INDEX_SWEPT_MIN: Final = 1024
 INDEX_SWEPT_PER_PUT: Final = 4
 
@@ -23,7 +26,7 @@ Queue = tuple[int, int]
 
 
 class Cleaned(NamedTuple):
-    """How far cleaning has come; fields of `StateTables`."""
+    """The progress of garbage collection, as fields of `StateTables`."""
 
     garbage: tuple[int, ...]
     trimmed: tuple[Queue, ...]
@@ -39,15 +42,15 @@ def clean(
     *,
     index_put_count: int,
 ) -> Cleaned:
-    """Goes on with cleaning.
+    """Do one transaction's share of garbage collection and return the new progress.
 
     Args:
-        transaction: The one under way.
-        databases: All, by name.
-        tables: How far cleaning has come, and what is retained.
-        trimmed: Queues whose minimum this transaction raises.
-        bounds_of: A queue's minimum and maximum after this transaction.
-        index_put_count: Index entries that this transaction puts.
+        transaction: The current write transaction.
+        databases: All databases by name.
+        tables: The progress so far and the retained offset.
+        trimmed: Queues whose minimum offset this transaction raises.
+        bounds_of: Returns a queue's minimum and maximum offset after this transaction.
+        index_put_count: Number of key index entries that this transaction inserts.
 
     Raises:
         DiskFullError: The transaction cannot be committed.
@@ -67,7 +70,7 @@ def clean(
 
 
 def delete_prefix(cursor: ReadCursor, prefix: bytes, count_max: int | None) -> int:
-    """Deletes up to `count_max` pairs whose keys begin with the prefix; returns how many."""
+    """Delete up to `count_max` rows whose keys start with `prefix`. Return the count."""
     count = 0
     found = cursor.set_range(prefix)
     while found and (count_max is None or count < count_max):
@@ -75,7 +78,7 @@ def delete_prefix(cursor: ReadCursor, prefix: bytes, count_max: int | None) -> i
             break
         cursor.delete()
         count += 1
-        # Deleting leaves the cursor at the next pair, or nowhere after the last one.
+        # A delete moves the cursor to the next row, or invalidates it after the last row.
         found = bool(cursor.key())
     return count
 
@@ -83,7 +86,7 @@ def delete_prefix(cursor: ReadCursor, prefix: bytes, count_max: int | None) -> i
 def _remove_garbage(
     transaction: WriteTransaction, databases: Databases, left: tuple[int, ...]
 ) -> tuple[int, ...]:
-    """Removes pairs of deleted topics; returns the ids still left."""
+    """Delete rows of deleted topics. Return the ids of the topics that are not finished."""
     room = GARBAGE_REMOVED_MAX
     while left and room > 0:
         topic = keys.TOPIC_ID.pack(left[0])
@@ -101,7 +104,7 @@ def _remove_trimmed(
     left: tuple[Queue, ...],
     bounds_of: Callable[[Queue], tuple[int, int]],
 ) -> tuple[Queue, ...]:
-    """Removes chunks below queues' minimums; returns the queues left."""
+    """Delete chunks below each queue's minimum. Return the queues that are not finished."""
     room = GARBAGE_REMOVED_MAX
     while left and room > 0:
         queue = left[0]
@@ -122,7 +125,7 @@ def _remove_trimmed(
 def _sweep_index(
     transaction: WriteTransaction, database: Database, sweep: Sweep, put_count: int
 ) -> Sweep:
-    """Removes index entries of messages that are gone; returns how far sweeping has come."""
+    """Delete key index entries of expired messages. Return the new sweep position."""
     if not sweep.goal:
         return sweep
     count = max(INDEX_SWEPT_MIN, INDEX_SWEPT_PER_PUT * put_count)
@@ -130,7 +133,7 @@ def _sweep_index(
     if not (cursor.set_range(sweep.key) if sweep.key else cursor.first()):
         return Sweep(done=sweep.goal)
     looked_at = list(islice(cursor.iternext(keys=True, values=False), count))
-    # Big-endian, so that bytes compare as the numbers do.
+    # Offsets are big-endian, so byte order equals numeric order.
     goal = keys.PHYSICAL_OFFSET.pack(sweep.goal)
     tail = -len(goal)
     for key in looked_at:

@@ -1,6 +1,6 @@
-"""Keys and values of the LMDB databases, as bytes: pure functions and layouts.
+"""Key and value layouts of the LMDB databases. No I/O.
 
-All integers are big-endian, so that the byte order of keys is the order of what they mean.
+All integers are big-endian, so keys sort in numeric order.
 
     meta                  names below -> format, applied entry, level, digest, next topic id
     topics                name -> msgpack of `TopicConfig`
@@ -9,12 +9,12 @@ All integers are big-endian, so that the byte order of keys is the order of what
     consume_queue         topic id, queue id, chunk number -> up to 32 units
     consumer_offsets      group, topic id, queue id -> queue offset
     key_index             stem, physical offset -> store timestamp
-    producer_lanes        see `producer_lanes`
+    producer_lanes        see `producer_state`
     timers, timer_keys    see `timer_table`
-    garbage               topic id, or topic id and queue id -> empty: what `cleaning` has to remove
+    garbage               topic id, or topic id and queue id -> empty; see `garbage_collection`
 
-The other databases belong to features (`rows`): each one's module in `broker/replicated` has its
-layout.
+The other databases belong to features (`feature_tables`). Their layouts are documented in
+`broker/replicated`.
 """
 
 from __future__ import annotations
@@ -34,11 +34,10 @@ from typing import Final
 UNIT: Final = Struct(">qiq")
 UNIT_BYTES: Final = UNIT.size
 
-# A ConsumeQueue is stored in chunks of 32 units: value = the units of queue offsets
-# [32 * n, 32 * n + 32), the last chunk of a queue being shorter. Measured against one pair per
-# unit, this makes the cost of a message in the ConsumeQueue vanish next to its key index entry
-# (one put per queue and batch instead of one per message) and needs half the space. 32 units are
-# 640 bytes: six chunks fill a page, and a page that is split keeps little room unused.
+# A ConsumeQueue is stored in chunks of 32 units. Chunk n contains the queue offsets
+# [32 * n, 32 * n + 32), and a queue's last chunk may be shorter. Compared with one row per unit,
+# this needs one put per queue and batch instead of one per message, and half the space. A chunk is
+# 640 bytes: six fill a page, and a page split wastes little space.
 CHUNK_UNITS: Final = 32
 CHUNK_BYTES: Final = CHUNK_UNITS * UNIT_BYTES
 
@@ -55,13 +54,13 @@ APPLIED: Final = Struct(">QQ")
 FORMAT_KEY: Final = b"format"
 FORMAT: Final = Struct(">I")
 FORMAT_VERSION: Final = 1
-# meta "retained": physical offset below which the log's messages are gone.
+# meta "retained": physical offset below which retention has deleted all messages.
 RETAINED_KEY: Final = b"retained"
 RETAINED: Final = Struct(">Q")
-# meta "level": which commands the group may use, and what they mean; not there: 0.
+# meta "level": the broker group's feature level, or 0 if absent.
 LEVEL_KEY: Final = b"level"
 LEVEL: Final = Struct(">I")
-# meta "digest": the digest now, then (log index, digest) of the latest checkpoints, oldest first.
+# meta "digest": the current digest, then (log index, digest) of recent checkpoints, oldest first.
 DIGEST_KEY: Final = b"digest"
 DIGEST_BYTES: Final = 16
 CHECKPOINT: Final = Struct(">Q16s")
@@ -70,7 +69,7 @@ NEXT_TOPIC_ID_KEY: Final = b"next_topic_id"
 TOPIC_ID: Final = Struct(">I")
 
 # consumer_offsets: length of the group name, group name, topic id, queue id -> queue offset.
-# The length comes first so that no group's range can lie inside another's.
+# The length comes first so that one group's key prefix is never a prefix of another's.
 CONSUMER_OFFSET: Final = Struct(">Q")
 NAME_BYTES_MAX: Final = 255
 
@@ -101,11 +100,11 @@ _HASH_BYTES: Final = 32
 
 
 def key_stem(topic_id: int, key: bytes, *, unique: bool) -> bytes:
-    """Returns the stem of a key's entries in the key index.
+    """Return the prefix that all key index entries for `key` share.
 
     Args:
-        topic_id: The topic's replicated number.
-        key: The UNIQ_KEY property, or one word of the KEYS property; not empty.
+        topic_id: The topic's replicated id.
+        key: The UNIQ_KEY property, or one word of the KEYS property. Must not be empty.
         unique: Whether `key` is a UNIQ_KEY.
     """
     kind = KIND_UNIQUE if unique else KIND_KEY
@@ -116,16 +115,16 @@ def key_stem(topic_id: int, key: bytes, *, unique: bool) -> bytes:
 
 
 def group_prefix(group: bytes) -> bytes:
-    """Returns what all consumer offset keys of a group begin with."""
+    """Return the key prefix of a consumer group's offsets."""
     return bytes((len(group),)) + group
 
 
 def consumer_offset_key(group: bytes, topic_id: int, queue_id: int) -> bytes:
-    """Returns the key of one consumer offset."""
+    """Return the key of one consumer offset."""
     return group_prefix(group) + QUEUE_KEY.pack(topic_id, queue_id)
 
 
 def split_consumer_offset_key(key: bytes) -> tuple[bytes, int, int]:
-    """Returns group name, topic id and queue id of a consumer offset's key."""
+    """Split a consumer offset key into group name, topic id and queue id."""
     topic_id, queue_id = QUEUE_KEY.unpack_from(key, len(key) - QUEUE_KEY.size)
     return key[1 : 1 + key[0]], topic_id, queue_id

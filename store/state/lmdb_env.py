@@ -1,31 +1,25 @@
-"""One LMDB environment: the only module that knows the lmdb package.
+"""A wrapper around one LMDB environment. No other module imports the lmdb package.
 
-What it adds: room is made before a write transaction begins, both in the memory map (which grows
-on demand) and in the file (which is extended with its space allocated), so that a full disk shows
-itself as DiskFullError before anything was written. LMDB alone reports a full disk either as
-ENOSPC or, when part of a vector of pages still went in, as a plain I/O error; with the file
-extended beforehand neither happens, and where the estimate was too low the failed transaction is
-gone without a trace and the error is told apart by trying to extend again.
+**Full disks.** Before each write transaction, the wrapper grows the memory map and preallocates the
+file, so a full disk raises `DiskFullError` before anything is written. LMDB itself reports either
+ENOSPC or, after a partial vectored write, a plain EIO. If the estimate was too low, the transaction
+is rolled back, and another attempt to extend the file distinguishes a full disk from a failed disk.
 
-Durability: a commit is *written*. It survives the death of the process, not of the machine; see
-`clean_mark` for what follows from that. `sync` makes all commits durable.
+**Durability.** A commit reaches only the page cache. It survives a process crash but not a machine
+crash (see `clean_shutdown`). `sync` makes all commits durable.
 
-Concurrency: one thread, but for `copy_to`, which may run on another one. Read transactions must be
-short: a long one keeps freed pages from being used again.
+**Resident memory.** Every accessed page of a mapping counts toward the process's RSS, and LMDB maps
+the whole file. `MappedPages` releases the pages periodically, so the process does not appear as
+large as its state. The pages remain in the page cache.
 
-Keeps small what a mapped file takes of this process's memory.
+**Copies.** A copy is a long read transaction, during which LMDB cannot reuse freed pages. The file
+then grows with every commit, by about 80 KiB for a few scattered changes. The map cannot grow
+either, because remapping would invalidate the copying thread's pointers. The wrapper therefore
+enlarges the map before a copy, and aborts the copy if that headroom runs out, so that applying
+entries does not stall.
 
-Every page of a mapping that was looked at counts as memory of the process until the mapping goes,
-although the system may take it back at any time. LMDB maps its file once and for all, so a process
-would come to look as large as its state. Here the pages are given back after every so many bytes:
-the page cache keeps them, and the next access finds them there.
-
-A copy of the state that another thread writes, and that gives way when writing needs it to.
-
-While LMDB copies its file it reads it as it was at the beginning. So no page that becomes free
-meanwhile is used again: the file grows with every transaction, by some 80 KiB for a few scattered
-changes. Nor can the map grow, for it would be mapped anew under the other thread's feet. A copy
-therefore gets room beforehand, and when that is used up it ends, so that applying need not wait.
+Concurrency: single-threaded, except for `copy_to`. Keep read transactions short, because they
+prevent the reuse of freed pages.
 """
 
 from __future__ import annotations
@@ -57,31 +51,29 @@ from dledger.errors import (
 from store.durable_io import NO_SPACE_ERRNOS, SHORTAGE_ERRNOS, allocate, open_file
 
 RELEASE_AFTER_BYTES: Final = 64 << 20
-# A look costs about 10 µs, and between two an ordinary use maps far less than a megabyte.
+# A check costs about 10 µs. Normal use maps far less than a megabyte between two checks.
 _USES_PER_LOOK: Final = 32
 _STATM: Final = "/proc/self/statm"
 _MAPS: Final = "/proc/self/maps"
-# Address range of a mapping of a file that is shared and read-only, and its path.
+# Matches the address range and the path of a shared, read-only file mapping.
 _READ_ONLY: Final = re.compile(r"([0-9a-f]+)-([0-9a-f]+) r--s \S+ \S+ [1-9][0-9]* +(/.*)")
 
 
 class MappedPages:
-    """The pages of a file that somebody else has mapped, shared and read-only.
+    """A limiter for the resident pages of a shared, read-only mapping that a library owns.
 
-    Without Linux's `/proc` nothing is ever given back.
-
-    Concurrency: the thread that may map the file anew, and no other.
+    Does nothing without Linux's `/proc`. Use it only on the thread that may remap the file.
     """
 
     __slots__ = ("_path", "_release_after_bytes", "_release_at", "_uses")
 
     def __init__(self, path: Path, release_after_bytes: int = RELEASE_AFTER_BYTES) -> None:
-        """Begins to watch.
+        """Start monitoring the mapping of a file.
 
         Args:
-            path: The file.
-            release_after_bytes: Pages are given back when the process has mapped so many bytes
-                more, of whatever files, than it had after the last time.
+            path: The mapped file.
+            release_after_bytes: Release the pages when the process's resident file memory, over
+                all files, has grown by this much since the last release.
         """
         self._path = os.path.realpath(path)
         self._release_after_bytes = release_after_bytes
@@ -89,36 +81,36 @@ class MappedPages:
         self._uses = 0
 
     def used(self) -> None:
-        """Takes note that the file is about to be read; looks how much is mapped now and then."""
+        """Count an access to the file, and periodically check the resident size."""
         self._uses += 1
         if self._uses >= _USES_PER_LOOK:
             self._uses = 0
             self.look()
 
     def look(self) -> None:
-        """Gives the pages back if there are too many."""
+        """Release the pages if the resident size exceeds the threshold."""
         resident = resident_file_bytes()
         if resident is not None and resident > self._release_at:
             self._release()
             self._release_at = (resident_file_bytes() or 0) + self._release_after_bytes
 
     def _release(self) -> None:
-        # Looked up each time. An address kept from before may be somebody else's by now, whose
-        # memory would be lost; of a read-only shared mapping of a file nothing ever is.
+        # Look up the address every time. After a remap, a cached address could belong to anonymous
+        # memory, which MADV_DONTNEED would erase. A shared, read-only file mapping loses no data.
         try:
             with open(_MAPS, encoding="utf-8", errors="surrogateescape") as lines:
                 found = [_READ_ONLY.match(line) for line in lines]
         except OSError:
-            return  # too many open files, for one: later, then
+            return  # out of descriptors, for example; a later check retries
         for mapping in found:
             if mapping is not None and mapping[3] == self._path:
                 start, stop = int(mapping[1], 16), int(mapping[2], 16)
-                # No more than a hint: where it is refused the pages stay, as they did before.
+                # This is only a hint. If it fails, the pages stay resident.
                 _madvise(start, stop - start)
 
 
 def resident_file_bytes() -> int | None:
-    """Returns how much of mapped files is in this process's memory, None if nobody says."""
+    """Return the process's resident file-backed memory, or None if it is unavailable."""
     try:
         with open(_STATM, "rb", buffering=0) as file:
             return int(file.read().split()[2]) * mmap.PAGESIZE
@@ -132,16 +124,16 @@ def _madvise(start: int, size_bytes: int) -> None:
     madvise(start, size_bytes, mmap.MADV_DONTNEED)
 
 
-# One buffer of LMDB's is written to the end before it notices.
+# LMDB finishes writing its current buffer before it notices an abort.
 _GIVE_WAY_S = 5.0
 
 
 class CopyOvertakenError(DiskFullError):
-    """So much was written meanwhile that the copy had to give way. The next one gets more room."""
+    """The copy was aborted because writes used up the map's headroom. The next gets more."""
 
 
 class StateCopy:
-    """One copy, from before it begins until its owner is done with it."""
+    """An abortable copy of the state that runs on another thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -150,19 +142,19 @@ class StateCopy:
         self._is_given_up = False
 
     def write(self, path: Path, copy: Callable[[int], None]) -> None:
-        """Has a copy written into a new file, on any thread.
+        """Write the copy to a new file. May be called on any thread.
 
         Args:
-            path: The file.
-            copy: Writes it all into a descriptor, from the beginning.
+            path: The file to create.
+            copy: Writes the whole copy to the given descriptor.
 
         Raises:
-            CopyOvertakenError: It had to give way; the file is not whole.
-            OSError: The file cannot be made.
+            CopyAbortedError: The copy was aborted, and the file is incomplete.
+            OSError: The file cannot be created.
         """
         file = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         try:
-            # Past the page cache, which has better things to hold; where that is possible.
+            # Bypass the page cache if possible, so that the copy does not evict hot pages.
             with contextlib.suppress(OSError):
                 flags = fcntl.fcntl(file, fcntl.F_GETFL)
                 fcntl.fcntl(file, fcntl.F_SETFL, flags | getattr(os, "O_DIRECT", 0))
@@ -181,14 +173,14 @@ class StateCopy:
             os.close(file)
 
     def give_way(self) -> bool:
-        """Ends the copy unless it is written already; returns whether nobody reads the state."""
+        """Abort the copy unless it has finished. Return whether it has stopped reading."""
         with self._lock:
             if self._ended.is_set():
                 return True
             self._is_given_up = True
             if self._file is None:
-                return True  # and it will not begin
-            # There is no other way to stop LMDB: what it writes next fails.
+                return True  # `write` checks the flag before it starts
+            # LMDB cannot cancel a copy. Swap in a read-only descriptor to fail its next write.
             unwritable = open_file(Path(os.devnull), os.O_RDONLY)
             os.dup2(unwritable, self._file, inheritable=False)
             os.close(unwritable)
@@ -207,26 +199,26 @@ Database: TypeAlias = "lmdb._Database"
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
 MAP_BYTES_MIN: Final = 1 << 20
-# Whether unused bytes of pages are zero. Only a simulation needs that, for its runs to be equal.
+# Whether LMDB zeroes unused bytes in pages. Only the simulation needs this, for determinism.
 CLEARS_PAGES: Final = False
 
-# The file is extended in steps of this size. Small, because every replica pays it when idle.
+# The file grows in steps of this size. It is small because even an idle replica allocates it.
 _EXTEND_BYTES: Final = 4 << 20
-# Free pages, tree growth and the copies of touched pages that every transaction needs.
+# Headroom for every transaction: the free list, tree growth and copy-on-write pages.
 _ROOM_BYTES_MIN: Final = 1 << 20
-# Room in the map before a copy begins; the next one gets twice as much if it was too little.
+# Map headroom reserved before a copy. It doubles whenever a copy runs out.
 _COPY_ROOM_BYTES: Final = 4 << 30
-# Of space, or of open files and memory: nothing was changed, and it may be there again later.
+# Transient shortages of disk space, descriptors or memory. The operation can be retried.
 _SHORTAGE_CODES: Final = NO_SPACE_ERRNOS | SHORTAGE_ERRNOS
 
 
 class UnusableStateError(StoreError):
-    """The files are not an LMDB environment of ours. They must be discarded and rebuilt."""
+    """The files are not a valid dledger LMDB environment and must be rebuilt."""
 
 
 @contextmanager
 def store_errors(path: Path) -> Iterator[None]:
-    """Turns operating system errors of the block into store errors that name the path."""
+    """Convert an `OSError` in the block into a `StoreError` that names `path`."""
     try:
         yield
     except OSError as exc:
@@ -236,7 +228,7 @@ def store_errors(path: Path) -> Iterator[None]:
 
 
 class LmdbEnvironment:
-    """An open environment and its databases."""
+    """An open LMDB environment and its databases."""
 
     def __init__(
         self,
@@ -246,22 +238,22 @@ class LmdbEnvironment:
         map_bytes: int,
         map_bytes_max: int,
     ) -> None:
-        """Opens or creates the environment.
+        """Open or create the environment.
 
         Args:
-            path: Its directory, which must exist.
-            database_names: Databases to open or create.
-            map_bytes: Address space to begin with; the file is sparse and grows with its content.
-            map_bytes_max: Where growing ends; beyond it writes are refused like on a full disk.
+            path: An existing directory.
+            database_names: The databases to open or create.
+            map_bytes: Initial size of the memory map. The file grows with its content.
+            map_bytes_max: Maximum size of the map. Writes beyond it raise `DiskFullError`.
 
         Raises:
             UnusableStateError: The files are not an LMDB environment.
-            DiskFullError: No room for an empty environment.
-            DiskFailureError: The directory cannot be used.
+            DiskFullError: There is no space for an empty environment.
+            DiskFailureError: The directory is unusable.
         """
         if not MAP_BYTES_MIN <= map_bytes <= map_bytes_max:
             raise ConfigError(
-                "map_bytes", map_bytes, f"must lie in [{MAP_BYTES_MIN}, {map_bytes_max}]"
+                "map_bytes", map_bytes, f"must be from {MAP_BYTES_MIN} to {map_bytes_max}"
             )
         self._path = path
         self._map_bytes_max = map_bytes_max
@@ -272,11 +264,11 @@ class LmdbEnvironment:
         self._begin()
 
     def _begin(self) -> None:
-        """Opens the files that are there now."""
+        """Open the files that are currently in the directory."""
         path, database_names = self._path, self._database_names
         data_file = path / DATA_FILE
         existing_bytes = data_file.stat().st_size if data_file.exists() else 0
-        # A file larger than the map of its first start: the map has to cover all of it.
+        # The file may have outgrown the initial map size. The map must cover the whole file.
         self._map_bytes = min(
             _rounded_up(max(self._map_bytes, existing_bytes)), self._map_bytes_max
         )
@@ -285,7 +277,7 @@ class LmdbEnvironment:
             self.databases: Mapping[str, Database] = {
                 name: self._env.open_db(name.encode()) for name in database_names
             }
-            # Readers of a process that was killed would keep their pages for ever.
+            # Clear the reader slots of killed processes, which would pin their pages forever.
             self._env.reader_check()
         except (lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.CorruptedError) as exc:
             raise UnusableStateError(f"{path}: {exc}") from exc
@@ -298,42 +290,42 @@ class LmdbEnvironment:
 
     @property
     def map_bytes(self) -> int:
-        """Size of the memory map now."""
+        """The current size of the memory map."""
         return self._map_bytes
 
     def replace_file(self, exchange: Callable[[], None]) -> None:
-        """Closes the environment, lets the file be exchanged, and opens it again.
+        """Close the environment, call `exchange` to swap the data file, and reopen it.
 
-        Whoever holds this object goes on with the new content.
+        Existing references to this object then see the new content.
 
         Raises:
-            UnusableStateError: The new file is not an LMDB environment. This one stays closed.
+            UnusableStateError: The new file is not an LMDB environment, which stays closed.
         """
         self._check_open()
-        invariant(self._copy is None, "the state is exchanged while it is copied")
+        invariant(self._copy is None, "cannot replace the state during a copy")
         self.close()
         exchange()
         self._begin()
 
     def read(self) -> ReadTransaction:
-        """Returns a read transaction, to be used in a `with` and left soon."""
+        """Begin a read transaction. Use it in a short `with` block."""
         self._check_open()
         self._pages.used()
         return self._env.begin()
 
     def write(self, operations: Callable[[WriteTransaction], None], *, bytes_estimate: int) -> None:
-        """Runs the operations in one write transaction and commits it.
+        """Run `operations` in one write transaction and commit it.
 
         Args:
-            operations: Called with the transaction; called again from the start, in a fresh
-                transaction, if the map had to grow. Its own exceptions abort the transaction.
-            bytes_estimate: About how many bytes of pages the transaction will write.
+            operations: Called with the transaction, and called again with a new transaction if
+                the map had to grow. An exception aborts the transaction.
+            bytes_estimate: Estimated size of the pages that the transaction will write.
 
         Raises:
-            DiskFullError: Nothing was written; the same call may be made again later.
-            DiskFailureError: The disk failed; the replica must stop.
+            DiskFullError: Nothing was written. The call can be retried.
+            DiskFailureError: The disk failed, and the replica must stop.
 
-        Durability: written on return.
+        Durability: in the page cache on return.
         """
         self._check_open()
         self._pages.used()
@@ -347,13 +339,13 @@ class LmdbEnvironment:
                 self._grow_map(self._map_bytes * 2)
             except lmdb.Error as exc:
                 if getattr(exc, "code", 0) == errno.EIO:
-                    # Half a vector of pages written looks like this. If the disk is full, this
-                    # raises DiskFullError instead.
+                    # LMDB reports a partial vectored write as EIO. If the cause was a full disk,
+                    # extending the file raises DiskFullError instead.
                     self._extend_file(self._allocated_bytes + _EXTEND_BYTES)
                 raise _translated(exc, self._path) from exc
 
     def sync(self) -> None:
-        """Makes every commit so far durable. Blocks until the disk has it.
+        """Make all commits durable, blocking until done.
 
         Raises:
             DiskFailureError: The sync failed.
@@ -365,10 +357,10 @@ class LmdbEnvironment:
             raise DiskFailureError(f"syncing {self._path}: {exc}") from exc
 
     def begin_copy(self) -> None:
-        """Prepares `copy_to`; to be called on the owning thread, and `end_copy` after it.
+        """Prepare for `copy_to`. Call on the owning thread, and call `end_copy` afterwards.
 
-        The map gets room first: it cannot grow while another thread reads it. When a write needs
-        more all the same, the copy gives way; see `copying`.
+        The map is enlarged first, because it cannot grow while another thread reads it. A write
+        that needs still more space aborts the copy.
         """
         self._check_open()
         room = min(self.used_bytes() + self._copy_room_bytes, self._map_bytes_max)
@@ -377,21 +369,21 @@ class LmdbEnvironment:
         self._copy = StateCopy()
 
     def end_copy(self) -> None:
-        """Ends what `begin_copy` began."""
+        """Clean up after a copy."""
         self._copy = None
         self.release_pages()
 
     def copy_to(self, directory: Path) -> None:
-        """Writes a consistent, compact copy into an existing directory. On any thread.
+        """Write a consistent, compacted copy to an existing directory, on any thread.
 
         Raises:
-            CopyOvertakenError: It had to give way to what was written meanwhile.
-            DiskFullError: No room.
+            CopyAbortedError: Concurrent writes used up the map's headroom.
+            DiskFullError: There is no space.
             DiskFailureError: The disk failed.
         """
         environment, copy = self._env, self._copy
         if copy is None:
-            raise InvariantError("a copy that was not prepared")
+            raise InvariantError("copy_to() was called without begin_copy()")
         try:
             with store_errors(directory):
                 copy.write(directory / DATA_FILE, lambda file: environment.copyfd(file, True))
@@ -399,16 +391,16 @@ class LmdbEnvironment:
             raise _translated(exc, directory) from exc
 
     def release_pages(self) -> None:
-        """Gives mapped pages back if there are many; for while a copy runs, which maps them all."""
+        """Release resident pages if there are too many. A copy touches every page."""
         self._pages.look()
 
     def used_bytes(self) -> int:
-        """Returns how far the file is used: bytes up to its last page in use."""
+        """Return the size of the file up to its last used page."""
         self._check_open()
         return (self._env.info()["last_pgno"] + 1) * self._page_bytes
 
     def close(self) -> None:
-        """Closes the environment without syncing. Idempotent."""
+        """Close the environment without syncing. Idempotent."""
         if self._open:
             self._open = False
             self._env.close()
@@ -439,7 +431,7 @@ class LmdbEnvironment:
         try:
             self._env.set_mapsize(size)
         except lmdb.Error as exc:
-            # It has unmapped the file by now, and there is no way back.
+            # LMDB has already unmapped the file, so the environment is unusable.
             self.close()
             raise DiskFailureError(
                 f"cannot map {size} bytes of {self._path}: {exc}; the replica must stop. "
@@ -449,7 +441,7 @@ class LmdbEnvironment:
 
     def _extend_file(self, bytes_min: int) -> None:
         size = -(-bytes_min // _EXTEND_BYTES) * _EXTEND_BYTES
-        # LMDB locks its lock file, not this one: closing this descriptor releases nothing.
+        # Closing this descriptor releases no POSIX lock: LMDB locks only its lock file.
         with store_errors(self._path):
             descriptor = open_file(self._path / DATA_FILE, os.O_RDWR)
             try:
@@ -460,10 +452,10 @@ class LmdbEnvironment:
 
 
 def read_value(path: Path, database_name: str, key: bytes) -> bytes | None:
-    """Returns one value of an environment that nobody has open.
+    """Read one value from an environment that is not open elsewhere.
 
     Raises:
-        UnusableStateError: It is not an environment with that database.
+        UnusableStateError: The environment is invalid or lacks the database.
     """
     try:
         environment = lmdb.open(str(path), readonly=True, lock=False, max_dbs=1)
@@ -482,16 +474,16 @@ def _open_environment(path: Path, map_bytes: int, database_count: int) -> lmdb.E
         str(path),
         map_size=map_bytes,
         max_dbs=database_count,
-        # The truth is the log; see the module's docstring.
+        # The state can be rebuilt from the log, so commits are not synced.
         sync=False,
         metasync=False,
-        # A full disk under a writable map would be a SIGBUS instead of an error.
+        # With a writable map, a full disk would raise SIGBUS instead of an error.
         writemap=False,
-        # Access is at a few hot pages, and read-ahead would fill memory with cold ones.
+        # Access concentrates on a few hot pages. Read-ahead would fill memory with cold pages.
         readahead=False,
         meminit=CLEARS_PAGES,
         max_spare_txns=1,
-        mode=0o700,  # of a folder; its files are for their owner, too
+        mode=0o700,  # owner only, for the directory and its files
     )
 
 

@@ -1,4 +1,4 @@
-"""What a replica's state store keeps in memory."""
+"""The parts of the state that `StateStore` keeps in memory."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from store.state.producer_state import Lanes
 
 
 class Sweep(NamedTuple):
-    """How far the key index is rid of messages that are gone.
+    """The progress of removing expired messages from the key index.
 
-    A pass goes through all of it and keeps its goal to the end, even if retention has moved on
-    meanwhile: beginning anew each time, it would never come to the end of a long index.
+    A pass covers the whole index and keeps its goal even if retention advances meanwhile. If each
+    advance restarted the pass, it would never reach the end of a large index.
 
     Attributes:
-        done: The index holds no message before this physical offset.
-        goal: The pass under way removes those before this one; 0 if there is none.
-        key: Where the pass goes on; empty for the beginning.
+        done: The index has no entries below this physical offset.
+        goal: The current pass removes entries below this physical offset. 0 between passes.
+        key: The key at which the pass resumes, or empty to start from the first key.
     """
 
     done: int = 0
@@ -29,16 +29,16 @@ class Sweep(NamedTuple):
     key: bytes = b""
 
     def towards(self, retained_offset: int) -> Sweep:
-        """Returns the pass under way, or the next one if there is something to remove."""
+        """Return the current pass, or start a new pass if retention has advanced."""
         if self.goal or self.done >= retained_offset:
             return self
         return Sweep(done=self.done, goal=retained_offset)
 
 
 class StateTables(Struct):
-    """What a store keeps in memory. Owned by `StateStore`; replaced whole after a commit.
+    """The in-memory tables of a `StateStore`, replaced as a whole after each commit.
 
-    `bounds` and `lanes` are the exception: they may be large, so a commit updates them in place.
+    `bounds` and `producers` can be large, so a commit updates them in place instead.
     """
 
     applied_index: int = 0
@@ -48,11 +48,11 @@ class StateTables(Struct):
     topic_names: dict[int, str] = field(default_factory=dict)
     groups: dict[str, GroupConfig] = field(default_factory=dict)
     bounds: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
-    lanes: Lanes = field(default_factory=OrderedDict)  # the longest unused first
-    garbage: tuple[int, ...] = ()  # ids of deleted topics that have left pairs behind
+    lanes: Lanes = field(default_factory=OrderedDict)  # least recently used first
+    garbage: tuple[int, ...] = ()  # ids of deleted topics that still have rows
     trimmed: tuple[tuple[int, int], ...] = ()  # queues that have chunks below their minimum
-    digest: bytes = bytes(keys.DIGEST_BYTES)  # of everything that was applied, and its results
-    checkpoints: tuple[tuple[int, bytes], ...] = ()  # (log index, digest), the newest last
-    retained_offset: int = 0  # messages before this physical offset are gone
-    level: int = 0  # which commands the group may use, and what they mean
-    sweep: Sweep = field(default_factory=Sweep)  # how far the key index is rid of what is gone
+    digest: bytes = bytes(keys.DIGEST_BYTES)  # running hash of all applied entries and results
+    checkpoints: tuple[tuple[int, bytes], ...] = ()  # (log index, digest), oldest first
+    retained_offset: int = 0  # messages below this physical offset have expired
+    level: int = 0  # the broker group's feature level
+    sweep: Sweep = field(default_factory=Sweep)  # progress of the key index cleanup

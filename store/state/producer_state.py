@@ -1,18 +1,20 @@
-"""Which sends of which producers are stored: what a repeated send is recognised by. Pure.
+"""The replicated producer state, which is used to deduplicate sends. No I/O.
 
-A *lane* is one producer's way to one queue. Its producer numbers the messages it sends there and
-has one request under way, so the last few requests of a lane are all that a repetition can mean,
-and everything older than the newest recorded one can only be a straggler.
+The table has one row per producer and queue. A producer numbers its messages per queue and has one
+request in flight per queue. A retry can therefore only match one of the last few requests. Any
+other request with an old sequence number is a delayed duplicate.
 
-The table is bounded: lanes that have not been used for long are dropped, and the longest unused
-ones when there are too many. Both are decided by what stands in the log (order, the leader's
-time, the leader's limits), never by a clock or setting of the replica that applies, and entry by
-entry, so that all replicas keep the same lanes however they cut the log into transactions.
+The table is bounded: idle rows expire, and the least recently used rows are evicted above a size
+limit. Eviction runs entry by entry and depends only on the log (its order, and the leader's
+timestamps and limits), never on a local clock or setting. All replicas thus keep the same rows,
+however they group entries into transactions.
 
     key      producer id u64, topic id u32, queue id u32
     value    log index of the last use u64, its number in that entry u32, store timestamp u64,
              then the last batches, oldest first: first sequence u64, message count u32,
              first queue offset u64, physical offset of the first message u64
+
+Settings and the LMDB database name call a row a "lane".
 """
 
 from __future__ import annotations
@@ -30,25 +32,25 @@ from dledger.errors import ConfigError
 LANE_KEY: Final = Struct(">QII")
 LANE_HEAD: Final = Struct(">QIQ")
 LANE_BATCH: Final = Struct(">QIQQ")
-# What one send may drop. Two, so that a table above a lowered limit shrinks with every send.
+# Rows that one send may evict. With two, the table shrinks after its limit is lowered.
 DROPPED_PER_SEND_MAX: Final = 2
 _USED_MS: Final = slice(LANE_HEAD.size - 8, LANE_HEAD.size)
 
 Lanes = OrderedDict[bytes, bytes]
-# The only request of a log entry, of one message: log index, store timestamp in ms, sequence, queue
-# offset, physical offset. A plain tuple, because there may be millions.
+# The send of a single-message log entry: log index, store timestamp in ms, sequence, queue offset,
+# physical offset. A plain tuple, because a replay can create millions.
 LoneSend = tuple[int, int, int, int, int]
 
 
 @dataclass(frozen=True, kw_only=True)
 class LaneLimits:
-    """How repeated sends are recognised. The leader's values hold for the whole group.
+    """Limits for deduplicating sends. The leader's values apply to the whole broker group.
 
     Attributes:
-        lanes_max: Pairs of producer and queue that are remembered in a broker group; the longest
-            unused are forgotten first. Each takes about 400 bytes of memory and 150 on disk.
-        idle_s: A pair is forgotten after this time without a send.
-        batches_max: Number of last requests that are remembered for each pair.
+        lanes_max: Maximum number of producer and queue pairs that a broker group tracks. The least
+            recently used are evicted first. Each takes about 400 bytes of memory and 150 on disk.
+        idle_s: A pair is evicted after this time without a send.
+        batches_max: Number of recent requests that are tracked for each pair.
     """
 
     lanes_max: int = 65_536
@@ -59,16 +61,16 @@ class LaneLimits:
         for name, ceiling in (("lanes_max", 10_000_000), ("idle_s", 2**31), ("batches_max", 64)):
             value = getattr(self, name)
             if not 1 <= value <= ceiling:
-                raise ConfigError(name, value, f"must lie in 1..{ceiling}")
+                raise ConfigError(name, value, f"must be from 1 to {ceiling}")
 
 
 class SendRecord(NamedTuple):
-    """One request of a producer as it was stored.
+    """A stored send request. Its messages have consecutive sequences and queue offsets.
 
     Attributes:
-        sequence: The producer's number of the first message; the others follow.
-        queue_offset: Of the first message; the others follow.
-        physical_offset: Of the first message.
+        sequence: Sequence number of the first message.
+        queue_offset: Queue offset of the first message.
+        physical_offset: Physical offset of the first message.
     """
 
     producer_id: int
@@ -81,7 +83,7 @@ class SendRecord(NamedTuple):
 
 
 class LaneBatch(NamedTuple):
-    """What a lane remembers of one request; see `SendRecord`."""
+    """A request as recorded in the producer state. See `SendRecord` for the fields."""
 
     sequence: int
     message_count: int
@@ -90,19 +92,19 @@ class LaneBatch(NamedTuple):
 
 
 class Repeated(Enum):
-    """What a send is to a lane when no remembered request is the same."""
+    """The status of a send that matches no recorded request."""
 
     NO = "newer than all that is stored"
     TOO_OLD = "older than the newest stored, and not remembered"
 
 
 def find_batch(lane: bytes | None, sequence: int, count: int) -> LaneBatch | Repeated:
-    """Returns the remembered request that a send repeats, or what it is otherwise.
+    """Return the recorded request that a send duplicates, or else its `DuplicateStatus`.
 
     Args:
-        lane: The lane's value in the table; None without one.
+        lane: The row for the producer and queue, or None.
         sequence: The send's first sequence number.
-        count: Its messages.
+        count: The number of messages in the send.
     """
     if lane is None:
         return Repeated.NO
@@ -115,22 +117,22 @@ def find_batch(lane: bytes | None, sequence: int, count: int) -> LaneBatch | Rep
 
 
 def load_lanes(pairs: Iterator[tuple[bytes, bytes]]) -> Lanes:
-    """Returns the table, the longest unused lane first, from its pairs in any order."""
+    """Build the table from unordered rows, least recently used first."""
     return OrderedDict(sorted(pairs, key=lambda pair: pair[1][: LANE_HEAD.size]))
 
 
 class LaneChanges:
-    """What one transaction does to the table, which stays as it is until `apply`.
+    """One transaction's changes to the producer state. `apply` merges them into the table.
 
     Attributes:
-        changed: The lanes used, in the order of their last use, and those dropped (None).
+        changed: Updated rows in order of last use. None marks an evicted row.
     """
 
     def __init__(self, base: Lanes) -> None:
         self._base = base
         self.changed: dict[bytes, bytes | None] = {}
         self._size = len(base)
-        # Goes over the base only once: what it has passed is changed (used again or dropped).
+        # A single pass over the base suffices: every row it has passed was updated or evicted.
         self._unused: Iterator[tuple[bytes, bytes]] = iter(base.items())
         self._oldest: tuple[bytes, bytes] | None = None
 
@@ -143,16 +145,16 @@ class LaneChanges:
         timestamp_ms: int,
         without: Collection[int] = (),
     ) -> None:
-        """Remembers the sends of one log entry and drops what the limits say.
+        """Record the sends of one log entry and evict rows according to `limits`.
 
         Args:
-            sends: The requests as they were stored, all of the entry, in its order.
-            limits: The leader's, from the log entry.
-            index: Index of the log entry.
+            sends: All requests in the entry, in order.
+            limits: The leader's limits, from the entry.
+            index: The entry's log index.
             timestamp_ms: The entry's store timestamp.
-            without: Topics that are gone; sends to them are not remembered.
+            without: Ids of deleted topics, whose sends are skipped.
 
-        Cost: about two microseconds a send; there may be one for every message.
+        Cost: about two microseconds per send.
         """
         base_get, changed = self._base.get, self.changed
         pack_key, pack_head, pack_batch = LANE_KEY.pack, LANE_HEAD.pack, LANE_BATCH.pack
@@ -182,13 +184,13 @@ class LaneChanges:
                 self._drop(oldest[0])
 
     def record_lone(self, lanes: Mapping[bytes, list[LoneSend]], limits: LaneLimits) -> None:
-        """Remembers the sends of entries that have one each, as `record` does entry by entry.
+        """Record single-message entries in bulk, with the same result as `record` on each.
 
         Args:
-            lanes: The sends of each lane, in their order.
-            limits: The leader's, from the log entries.
+            lanes: The sends for each row key, in log order.
+            limits: The leader's limits, from the entries.
 
-        Cost: a fraction of a microsecond a send, as long as no lane has to be dropped.
+        Cost: a fraction of a microsecond per send, unless a row must be evicted.
         """
         if self._may_drop(lanes, limits):
             sends = [(*send, key) for key, of_lane in lanes.items() for send in of_lane]
@@ -209,21 +211,21 @@ class LaneChanges:
             self.changed[key] = LANE_HEAD.pack(index, 0, timestamp_ms) + batches[-kept_bytes:]
 
     def _may_drop(self, lanes: Mapping[bytes, list[LoneSend]], limits: LaneLimits) -> bool:
-        """Whether some of these sends, recorded one after the other, could drop a lane."""
+        """Return whether recording these sends one by one could evict a row."""
         if self._size + len(lanes) > limits.lanes_max:
             return True
         timestamps = [send[1] for sends in lanes.values() for send in sends]
         used_min_ms = max(timestamps) - limits.idle_s * 1000
         if min(timestamps) < used_min_ms:
             return True
-        # The longest unused lanes, up to the first that these sends do not use.
+        # Check the least recently used rows, up to the first that these sends do not update.
         passed: list[tuple[bytes, bytes]] = []
         found = False
         while not found and (oldest := self._find_oldest()) is not None:
             found = _used_ms(oldest[1]) < used_min_ms
             if oldest[0] not in lanes:
                 break
-            if oldest[0] in self.changed:  # all of the base is used by now
+            if oldest[0] in self.changed:  # the base is exhausted
                 used = (_used_ms(lane) for lane in self.changed.values() if lane is not None)
                 found = min(used) < used_min_ms
                 break
@@ -235,7 +237,7 @@ class LaneChanges:
         return found
 
     def drop_topic(self, topic_id: int) -> None:
-        """Drops all lanes to a topic's queues. Cost: looks at every lane."""
+        """Delete all rows for a topic. Scans the whole table."""
         dead = [
             key
             for lanes in (self._base, self.changed)
@@ -247,7 +249,7 @@ class LaneChanges:
                 self._drop(key)
 
     def apply(self) -> None:
-        """Takes the changes over into the table."""
+        """Merge the changes into the table."""
         base = self._base
         for key, lane in self.changed.items():
             base.pop(key, None)
@@ -266,7 +268,7 @@ class LaneChanges:
                 break
         if self._oldest is not None:
             return self._oldest
-        # Everything in the base was used again or dropped.
+        # Every row of the base was updated or evicted.
         for key, lane in self.changed.items():
             if lane is not None:
                 return key, lane

@@ -1,17 +1,18 @@
-"""Snapshots: synced copies of the LMDB state, each of one applied index.
+"""Snapshots: synced copies of the LMDB state at one applied index.
 
-They are what the live environment is not: safe from a stop of the machine. A restart after one
-restores the newest and replays the log from its applied index; a follower that needs entries which
-the log no longer holds gets one. So the log before a snapshot's applied index can be dropped.
+Unlike the live environment, a snapshot survives a machine crash. After such a crash, the replica
+restores the newest snapshot and replays the log from its applied index. The leader also sends a
+snapshot to a follower whose next entry is no longer in the log. Entries before the snapshot's
+applied index can therefore be deleted.
 
-    DIR/<applied index, 20 digits>/data.mdb   the copy, compact
-    DIR/<applied index, 20 digits>/manifest   msgpack: version, index, term, size, CRC-32, checked
-    DIR/new/                                  one being made; removed at the next start
-    DIR/incoming/                             one being received; likewise, unless it is installed
+    DIR/<applied index, 20 digits>/data.mdb   the compacted copy
+    DIR/<applied index, 20 digits>/manifest   msgpack: version, index, term, size, CRC-32; CRC-32
+    DIR/new/                                  being created; removed at the next start
+    DIR/incoming/                             being received; likewise, unless being installed
 
-A snapshot counts once its directory has its name, which is done last: rename, then sync. Its file
-never changes afterwards, so it can be read, and even removed, while it is being sent. One that is
-found to be damaged is removed, so that nobody relies on it.
+Invariant: a directory with a numeric name is complete and synced, because the rename is the last
+step. Its data file is immutable, so it can be read, and even deleted, while it is being sent. A
+snapshot that turns out to be damaged is deleted, so that retention does not rely on it.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _STEP_BYTES: Final = 1 << 20
 
 
 class SnapshotInfo(msgspec.Struct, frozen=True, array_like=True):
-    """What a snapshot is of."""
+    """The content of a snapshot's manifest."""
 
     version: int
     applied_index: int
@@ -55,16 +56,16 @@ class SnapshotInfo(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Snapshots:
-    """The snapshots of one replica. `keep` of them stay, the newest.
+    """A replica's snapshot directory, which retains the newest `keep` snapshots.
 
-    Concurrency: `newest` is for the loop, all else for one thread at a time.
+    Concurrency: the event loop may read `newest`. Use all other methods from one thread at a time.
     """
 
     def __init__(self, directory: Path, *, keep: int = 1) -> None:
-        """Looks at what is there; removes what was never finished.
+        """Find the newest snapshot and delete an unfinished one.
 
         Raises:
-            DiskFailureError: The directory cannot be used.
+            DiskFailureError: The directory is unusable.
         """
         self.directory = directory
         self.incoming = directory / INCOMING
@@ -76,23 +77,23 @@ class Snapshots:
 
     @property
     def newest(self) -> SnapshotInfo | None:
-        """Returns the newest snapshot, or None."""
+        """The newest snapshot, or None."""
         return self._newest
 
     def data_file(self, info: SnapshotInfo) -> Path:
-        """Returns the file of a snapshot."""
+        """Return the path of a snapshot's data file."""
         return self._place(info.applied_index) / DATA_FILE
 
-    # --- made here --------------------------------------------------------------------------
+    # --- creating ---------------------------------------------------------------------------
 
     def prepare(self, copy_to: Callable[[Path], None]) -> SnapshotInfo:
-        """Makes a copy and syncs it; it does not count before `commit`. Blocks for as long.
+        """Write and sync a copy, which `commit` turns into a snapshot. Blocks until done.
 
         Args:
-            copy_to: From `StateStore.copying`.
+            copy_to: The function that `StateStore.copying` yields.
 
         Raises:
-            DiskFullError: No room; nothing is left behind.
+            DiskFullError: There is no space. The partial copy has been deleted.
             DiskFailureError: The disk failed.
         """
         new = self.directory / NEW
@@ -103,6 +104,7 @@ class Snapshots:
                 copy_to(new)
                 size, crc = _sync(new)
                 try:
+                    # Read the index from the copy itself: entries were applied while it was made.
                     index, term = _applied(new)
                 except UnusableStateError as error:
                     raise DiskFailureError(f"the copy is not readable: {error}") from error
@@ -115,29 +117,31 @@ class Snapshots:
         return info
 
     def commit(self, info: SnapshotInfo) -> None:
-        """Makes the prepared copy the newest snapshot, and removes old ones.
+        """Publish the prepared copy as the newest snapshot and delete old snapshots.
 
         Durability: synced on return.
         """
         target = self._place(info.applied_index)
         with store_errors(self.directory):
             if target.exists() and self.verify(info.applied_index):
-                shutil.rmtree(self.directory / NEW)  # of the same state
+                shutil.rmtree(self.directory / NEW)  # an identical snapshot exists
             else:
                 (self.directory / NEW).rename(target)
             sync_directory(self.directory)
         self._newest = info
+        # Delete old snapshots only after the rename is durable. The start of the log may already be
+        # deleted, so a crash must always leave a snapshot to recover from.
         older = [name for name in self._names() if int(name) <= info.applied_index]
         for name in older[self._keep :]:
             shutil.rmtree(self.directory / name, ignore_errors=True)
 
-    # --- received ---------------------------------------------------------------------------
+    # --- receiving --------------------------------------------------------------------------
 
     def check_received(self, applied_index: int, size_bytes: int, crc: int) -> SnapshotInfo:
-        """Checks and syncs the copy in `incoming`. It does not count before `use`.
+        """Validate and sync the copy in `incoming`, which `use` turns into a snapshot.
 
         Raises:
-            CorruptRecordError: The file is not what was announced.
+            CorruptRecordError: The file does not match the announced index, size or checksum.
 
         Durability: synced on return.
         """
@@ -158,7 +162,7 @@ class Snapshots:
         return info
 
     def received(self, applied_index: int) -> tuple[SnapshotInfo, Path] | None:
-        """Returns a checked copy and its file, before or after `use`; None if there is none."""
+        """Return a validated received copy and its path, before or after `use`, or None."""
         for directory in (self.incoming, self._place(applied_index)):
             info = _load(directory)
             if info is not None and info.applied_index == applied_index:
@@ -166,12 +170,14 @@ class Snapshots:
         return None
 
     def use(self, info: SnapshotInfo) -> None:
-        """Makes a received copy the one that counts, and removes all others.
+        """Publish a received copy as the newest snapshot and delete all others.
 
-        Durability: synced on return. Interrupted, it can be done again.
+        Durability: synced on return. Safe to repeat after a crash.
         """
         target = self._place(info.applied_index)
         with store_errors(self.directory):
+            # If a crash interrupted an earlier call after the rename, `incoming` is gone and only
+            # the cleanup below remains.
             if _load(self.incoming) == info:
                 shutil.rmtree(target, ignore_errors=True)
                 self.incoming.rename(target)
@@ -182,13 +188,13 @@ class Snapshots:
                 shutil.rmtree(self.directory / name, ignore_errors=True)
 
     def drop_received(self) -> None:
-        """Removes what has arrived and is not installed."""
+        """Delete a received copy that was not installed."""
         shutil.rmtree(self.incoming, ignore_errors=True)
 
-    # --- found ------------------------------------------------------------------------------
+    # --- validating and restoring -----------------------------------------------------------
 
     def keep_only(self, belongs: Callable[[SnapshotInfo], bool]) -> None:
-        """Removes snapshots that are not of this replica's log, and those that cannot be read."""
+        """Delete snapshots that are unreadable or do not belong to this replica's log."""
         for name in self._names():
             info = _load(self.directory / name)
             if info is None or not belongs(info):
@@ -196,7 +202,7 @@ class Snapshots:
                 self._remove(name)
 
     def verify(self, applied_index: int) -> bool:
-        """Reads a whole snapshot; removes it if it is damaged. Says whether it is intact."""
+        """Return whether a snapshot's checksum matches. Delete the snapshot if it does not."""
         directory = self._place(applied_index)
         info = _load(directory)
         if info is not None and (directory / DATA_FILE).exists():
@@ -208,20 +214,21 @@ class Snapshots:
         return False
 
     def restore_into(self, state_directory: Path) -> SnapshotInfo | None:
-        """Copies the newest intact snapshot into an empty state directory.
+        """Copy the newest intact snapshot into an empty state directory.
 
         Returns:
-            The snapshot, None if there is none.
+            The restored snapshot, or None if there is none.
 
         Raises:
-            DiskFullError: No room; it can be done again.
+            DiskFullError: There is no space. The call can be retried.
 
-        Durability: synced on return; interrupted, it leaves no data file.
+        Durability: synced on return. A crash never leaves a partial data file.
         """
         while (info := self._newest) is not None:
             try:
                 install_file(self.data_file(info), state_directory, info)
             except CorruptRecordError as error:
+                # Fall back to the next older snapshot, if any.
                 logger.error("snapshot removed, it is damaged: %s", error)
                 self._remove(self._place(info.applied_index).name)
                 continue
@@ -233,7 +240,7 @@ class Snapshots:
         return self.directory / f"{applied_index:0{_NAME_DIGITS}d}"
 
     def _names(self) -> list[str]:
-        """Returns the names of finished snapshots, the newest first."""
+        """Return the directory names of the complete snapshots, newest first."""
         with store_errors(self.directory):
             found = os.listdir(self.directory)
         names = [name for name in found if len(name) == _NAME_DIGITS and name.isdigit()]
@@ -249,13 +256,13 @@ class Snapshots:
 
 
 def encode_manifest(info: SnapshotInfo) -> bytes:
-    """Returns the manifest as stored: msgpack, then a CRC-32 of it."""
+    """Encode a manifest as msgpack followed by its CRC-32."""
     data = msgspec.msgpack.encode(info)
     return data + zlib.crc32(data).to_bytes(4, "big")
 
 
 def decode_manifest(data: bytes) -> SnapshotInfo | None:
-    """Returns what a manifest says, or None if it is none of ours or damaged."""
+    """Decode a manifest, or return None if it is damaged or has an unknown version."""
     if len(data) < 5 or zlib.crc32(data[:-4]) != int.from_bytes(data[-4:], "big"):
         return None
     try:
@@ -266,12 +273,12 @@ def decode_manifest(data: bytes) -> SnapshotInfo | None:
 
 
 def install_file(source: Path, state_directory: Path, info: SnapshotInfo) -> None:
-    """Copies a snapshot's file to where the live environment has its own, checking it.
+    """Validate a snapshot's data file and install a copy as the live data file.
 
     Raises:
-        CorruptRecordError: The file is not what the manifest says.
+        CorruptRecordError: The file does not match the manifest.
 
-    Durability: synced on return; the data file appears whole or not at all.
+    Durability: synced on return. The data file is replaced atomically.
     """
     copy_checked(source, state_directory, info)
     with store_errors(state_directory):
@@ -279,22 +286,24 @@ def install_file(source: Path, state_directory: Path, info: SnapshotInfo) -> Non
 
 
 def replace_data_file(state_directory: Path) -> None:
-    """Gives the file of `copy_checked` the name of the live one, which nobody has open.
+    """Rename the output of `copy_checked` over the live data file, which must be closed.
 
     Durability: synced on return.
     """
-    # Its readers belong to the old file.
+    # The lock file's reader table refers to the old data file.
     (state_directory / LOCK_FILE).unlink(missing_ok=True)
     (state_directory / NEW_DATA_FILE).replace(state_directory / DATA_FILE)
     sync_directory(state_directory)
 
 
 def copy_checked(source: Path, state_directory: Path, info: SnapshotInfo) -> None:
-    """Copies a snapshot's file beside the live one. On any thread. If it fails nothing is left.
+    """Copy a snapshot's data file to a temporary name next to the live data file.
+
+    May be called on any thread. A failed copy is deleted.
 
     Raises:
-        CorruptRecordError: The file is not what the manifest says.
-        DiskFullError: No room.
+        CorruptRecordError: The file does not match the manifest.
+        DiskFullError: There is no space.
 
     Durability: synced on return.
     """
@@ -308,6 +317,7 @@ def copy_checked(source: Path, state_directory: Path, info: SnapshotInfo) -> Non
             found = _sum(old, new)
             new.flush()
             sync_file(new.fileno())
+        # LMDB has no page checksums, so this is the last chance to detect a damaged snapshot.
         if found != (info.size_bytes, info.crc):
             raise CorruptRecordError(str(source), 0, Corruption.BAD_CHECKSUM)
     except BaseException:
@@ -316,18 +326,18 @@ def copy_checked(source: Path, state_directory: Path, info: SnapshotInfo) -> Non
 
 
 def _load(directory: Path) -> SnapshotInfo | None:
-    """Returns what the manifest in a directory says, None without a valid one."""
+    """Read the manifest in `directory`, or return None if it is missing or invalid."""
     try:
         with (directory / MANIFEST).open("rb") as file:
             return decode_manifest(file.read(_MANIFEST_BYTES_MAX))
     except OSError as error:
         if error.errno in SHORTAGE_ERRNOS:
-            raise  # it may well be valid
+            raise  # returning None would get a valid snapshot deleted
         return None
 
 
 def _sum(file: IO[bytes], copy: IO[bytes] | None = None) -> tuple[int, int]:
-    """Reads a file to its end; returns its size and CRC-32. What cannot be read counts as gone."""
+    """Return a file's size and CRC-32, optionally copying it. A read error counts as EOF."""
     crc = size = 0
     while data := _read(file):
         crc = zlib.crc32(data, crc)
@@ -346,17 +356,17 @@ def _read(file: IO[bytes]) -> bytes:
 
 
 def _sync(directory: Path) -> tuple[int, int]:
-    """Syncs a copy's file; returns its size and CRC-32."""
+    """Sync a copy's data file and return its size and CRC-32."""
     with (directory / DATA_FILE).open("rb+") as file:
         sync_file(file.fileno())
         return _sum(file)
 
 
 def _applied(directory: Path) -> tuple[int, int]:
-    """Returns applied index and term of a copy, 0 if it holds nothing yet.
+    """Return a copy's applied index and term, or (0, 0) if no entry was applied.
 
     Raises:
-        UnusableStateError: It is not a copy of a state.
+        UnusableStateError: The directory does not contain a copy of the state.
     """
     value = read_value(directory, "meta", keys.APPLIED_KEY)
     return (0, 0) if value is None else keys.APPLIED.unpack(value)

@@ -1,16 +1,13 @@
-"""What applied log entries have made: topics, groups, ConsumeQueues, consumer offsets, key index.
+"""The state store: topics, consumer groups, ConsumeQueues, consumer offsets and the key index.
 
-`StateStore` reads, `state_batch.WriteBatch` writes. One batch is one LMDB transaction, and the
-applied index is part of it: effects are stored exactly once, whatever dies in between. What is
-kept in memory (topics, groups, producers' lanes, bounds of queues) changes only after the commit.
+`StateStore` serves reads, and `write_batch.WriteBatch` makes changes. Each batch is one LMDB
+transaction that includes the applied index, so an entry takes effect exactly once across crashes.
+The in-memory tables change only after the commit. `keys` documents the layouts.
 
-Durability: a committed batch is *written*: it survives the death of the process. If the page
-cache may have been lost since (see `clean_mark`), the next `open` discards the content, and the log
-is replayed.
+Durability: a committed batch survives a process crash. If the page cache may have been lost (see
+`clean_shutdown`), `open` discards the state, which is then rebuilt from a snapshot and the log.
 
-Concurrency: one thread (the event loop) uses a store.
-
-Finding messages by their keys; `keys` has the layout of the index.
+Not thread-safe: use a store only on the event loop.
 """
 
 from __future__ import annotations
@@ -65,14 +62,16 @@ def find(
     end_ms: int,
     limit: int,
 ) -> list[int]:
-    """Returns physical offsets of messages with a key, the newest first.
+    """Return the physical offsets of the messages with a key, newest first.
+
+    At most `KEY_ENTRIES_SCANNED_MAX` index entries are scanned.
 
     Args:
-        environment: Holds the index.
-        stem: Of the key.
-        retained_offset: Where the messages begin that are there still.
-        begin_ms, end_ms: Oldest and newest store timestamp wanted.
-        limit: At most so many; at most 65,536 entries of the key are looked at.
+        environment: The environment that contains the index.
+        stem: The key's index prefix, from `keys.key_stem`.
+        retained_offset: Skip messages below this physical offset, which have expired.
+        begin_ms, end_ms: Inclusive range of store timestamps.
+        limit: Maximum number of results.
     """
     found: list[int] = []
     with environment.read() as transaction:
@@ -86,7 +85,7 @@ def find(
                 break
             physical_offset = keys.PHYSICAL_OFFSET.unpack_from(index_key, len(stem))[0]
             if physical_offset < retained_offset:
-                break  # and so are all older ones
+                break  # all older entries have expired too
             if begin_ms <= keys.STORE_TIMESTAMP.unpack(value)[0] <= end_ms:
                 found.append(physical_offset)
             positioned = cursor.prev()
@@ -96,18 +95,18 @@ def find(
 def highest_unique_key(
     environment: LmdbEnvironment, topic_id: int, beginning: bytes, length: int
 ) -> bytes:
-    """Returns the highest unique key of a topic that begins so and is so long; empty without one.
+    """Return a topic's highest unique key with this prefix and length, or b"".
 
     Args:
-        environment: Holds the index.
-        topic_id: The topic's number.
-        beginning: What the keys have in common.
-        length: Of the keys, in bytes; at most `keys.KEY_BYTES_MAX`.
+        environment: The environment that contains the index.
+        topic_id: The topic's id.
+        prefix: The prefix of the keys.
+        length: The key length in bytes, at most `keys.KEY_BYTES_MAX`.
     """
     stem = keys.STEM_HEAD.pack(topic_id, keys.KIND_UNIQUE, length) + beginning
     with environment.read() as transaction:
         cursor = transaction.cursor(environment.databases[DATABASE])
-        # Keys are UTF-8, which never has this byte.
+        # Keys are UTF-8, which never contains the byte 0xFF.
         if cursor.prev() if cursor.set_range(stem + b"\xff") else cursor.last():
             index_key = cursor.key()
             if index_key.startswith(stem):
@@ -116,7 +115,7 @@ def highest_unique_key(
 
 
 def _last_with_prefix(cursor: ReadCursor, prefix: bytes) -> bool:
-    """Positions at the last key that may have the prefix; keys end 8 bytes after it."""
+    """Seek to the last key that can consist of `prefix` and an 8-byte offset."""
     after = prefix + b"\xff" * (keys.PHYSICAL_OFFSET.size + 1)
     return cursor.prev() if cursor.set_range(after) else cursor.last()
 
@@ -127,14 +126,13 @@ MARK_FILE: Final = "state.mark"
 MAP_BYTES: Final = 1 << 30
 MAP_BYTES_MAX: Final = 1 << 40
 UNITS_READ_MAX: Final = 100_000
-# How many index entries of one key a query looks at before it gives up on older ones.
 
 _decode_topic = msgspec.msgpack.Decoder(TopicConfig).decode
 _decode_group = msgspec.msgpack.Decoder(GroupConfig).decode
 
 
 class StateStatistics(NamedTuple):
-    """Sizes of a store."""
+    """Counts and sizes of a state store."""
 
     applied_index: int
     topic_count: int
@@ -146,7 +144,7 @@ class StateStatistics(NamedTuple):
 
 
 class StateStore:
-    """The state of one replica in one LMDB environment. Made by `open`."""
+    """A replica's state in one LMDB environment. Create instances with `open`."""
 
     def __init__(self, path: Path, environment: LmdbEnvironment, cache_id: str) -> None:
         self._path = path
@@ -155,7 +153,7 @@ class StateStore:
         self._batch_open = False
         self._closed = False
         self.rows = RowReader(environment)
-        # Invariant: equal to what the last committed transaction holds.
+        # Invariant: matches the last committed transaction.
         self._tables = _load_tables(environment)
         self.timers = TimerReader(environment)
 
@@ -170,24 +168,24 @@ class StateStore:
         restore: Callable[[Path], object] | None = None,
         applied_min: int = 0,
     ) -> StateStore:
-        """Opens or creates the store in a directory.
+        """Open or create the store.
 
-        A store that cannot be trusted (see the module's docstring), or that is not readable or
-        of another format version, is emptied, and restored from a snapshot if there is one: its
-        applied index is then the snapshot's, or 0. Interrupted, the next call does it again.
+        A store that is untrusted (see the module docstring), unreadable or of another format
+        version is discarded and restored from a snapshot. Its applied index is then the snapshot's,
+        or 0 without a snapshot. After a crash, the next call repeats these steps.
 
         Args:
-            path: A directory of the store's own; created if missing. Its owner has locked the
-                data directory around it against other processes.
-            map_bytes: Address space to begin with.
-            map_bytes_max: Where the environment stops growing.
-            boot_id: Replaces `page_cache_id`, for simulations and tests.
-            restore: Called with the directory while it is empty; may put a data file there.
-            applied_min: A store that has applied less is emptied and restored as well.
+            path: A directory used only by the store, created if missing. The caller must have
+                locked the enclosing data directory.
+            map_bytes: Initial size of the memory map.
+            map_bytes_max: Maximum size of the memory map.
+            boot_id: Replaces `page_cache_id` in simulations and tests.
+            restore: Called with the emptied directory, in which it may create a data file.
+            applied_min: Also discard and restore a store whose applied index is lower.
 
         Raises:
-            DiskFullError: No room for an empty store.
-            DiskFailureError: The directory cannot be used.
+            DiskFullError: There is no space for an empty store.
+            DiskFailureError: The directory is unusable.
 
         Cost:
             Proportional to the number of topics and queues, not of messages.
@@ -196,15 +194,17 @@ class StateStore:
         with store_errors(path):
             make_directory(path)
             cache_id = page_cache_id(path) if boot_id is None else boot_id()
-            (path / NEW_DATA_FILE).unlink(missing_ok=True)  # of a copy that was interrupted
+            (path / NEW_DATA_FILE).unlink(missing_ok=True)  # left by an interrupted copy
             mark = read_mark(path / MARK_FILE)
             if not (path / DATA_FILE).exists():
-                # A new one, or the last process died after removing it and before restoring it.
+                # The store is new, or a crash occurred between discarding and restoring it.
                 _restore(path, restore)
             elif mark is None or not mark.trusts(cache_id):
+                # The page cache was lost with unsynced commits in it. The file may mix pages of
+                # different transactions, which LMDB cannot detect.
                 _discard(path, "unsynced, and machine stopped or volume remounted", restore)
-            # The mark goes first: should the machine stop right after the first write, it must
-            # not say clean.
+            # Invariant: the mark on disk never says clean while LMDB has unsynced writes. Sync it
+            # before the first write, or a power loss would leave a torn file that is trusted.
             write_mark(path / MARK_FILE, CleanMark(cache_id, clean=False))
 
         def opened() -> StateStore:
@@ -234,14 +234,14 @@ class StateStore:
         return opened()
 
     def close(self, *, clean: bool = True) -> None:
-        """Closes the store. Idempotent.
+        """Close the store. Idempotent.
 
         Args:
-            clean: Sync and mark the store as clean, so that it is trusted after a reboot too.
-                Without it, closing is what the death of the process would be.
+            clean: Sync the store and mark it as clean, so that it is trusted after a reboot.
+                If False, closing is equivalent to a process crash.
 
         Raises:
-            DiskFailureError: The sync failed; the store is closed but not marked clean.
+            DiskFailureError: The sync failed. The store is closed but not marked as clean.
         """
         if self._closed:
             return
@@ -259,85 +259,78 @@ class StateStore:
                 write_mark(self._path / MARK_FILE, CleanMark(self._cache_id, clean=True))
 
     def distrust(self) -> None:
-        """Has the next start rebuild the state from the log, because the disk has failed.
+        """Force the next start to rebuild the state. Call after a disk failure.
 
-        Linux takes pages that it could not write for clean: they may be read again as they were
-        before, and a later sync succeeds without them.
+        Linux marks pages that it failed to write as clean. A later read may return their old
+        content, and a later sync succeeds without writing them.
         """
-        with suppress(OSError):  # then the next start cannot write its mark either
+        with suppress(OSError):  # if this fails, the next start cannot write its mark either
             (self._path / MARK_FILE).unlink(missing_ok=True)
 
     # --- tables -----------------------------------------------------------------------------
 
     @property
     def applied_index(self) -> int:
-        """Index of the last log entry whose effects are stored; 0 at first."""
+        """The index of the last applied log entry, initially 0."""
         return self._tables.applied_index
 
     @property
     def applied_term(self) -> int:
-        """Term of that entry; 0 at first."""
+        """The term of the last applied log entry, initially 0."""
         return self._tables.applied_term
 
     @property
     def level(self) -> int:
-        """Which commands the group may use, and what they mean; 0 at first."""
+        """The broker group's feature level, initially 0."""
         return self._tables.level
 
     @property
     def retained_offset(self) -> int:
-        """Physical offset before which retention has removed all messages; 0 at first."""
+        """The physical offset below which retention has deleted all messages, initially 0."""
         return self._tables.retained_offset
 
     @property
     def queues(self) -> Mapping[tuple[int, int], tuple[int, int]]:
-        """Returns the bounds of all queues by (topic id, queue id): a live view."""
+        """A live view of every queue's offset bounds, by (topic id, queue id)."""
         return MappingProxyType(self._tables.bounds)
 
     @property
     def topics(self) -> Mapping[str, TopicConfig]:
-        """Returns all topics by name: a snapshot that never changes."""
+        """An immutable snapshot of all topics, by name."""
         return MappingProxyType(self._tables.topics)
 
     def topic(self, name: str) -> TopicConfig | None:
-        """Returns the topic, or None."""
+        """Return the topic, or None."""
         return self._tables.topics.get(name)
 
     def topic_by_id(self, topic_id: int) -> TopicConfig | None:
-        """Returns the topic with that number, or None if there is none (any more)."""
+        """Return the topic with this id, or None."""
         name = self._tables.topic_names.get(topic_id)
         return None if name is None else self._tables.topics[name]
 
     @property
     def groups(self) -> Mapping[str, GroupConfig]:
-        """Returns all consumer groups by name: a snapshot that never changes."""
+        """An immutable snapshot of all consumer groups, by name."""
         return MappingProxyType(self._tables.groups)
 
     def group(self, name: str) -> GroupConfig | None:
-        """Returns the group, or None."""
+        """Return the consumer group, or None."""
         return self._tables.groups.get(name)
 
     # --- ConsumeQueue -----------------------------------------------------------------------
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
-        """Returns the first queue offset held and the next one to be given: `[min, max)`.
-
-        (0, 0) for a queue that never held a message. Cost: one dict look-up.
-        """
+        """Return a queue's offset range `[min, max)`, or (0, 0) if it never had a message."""
         return self._tables.bounds.get((topic_id, queue_id), (0, 0))
 
     def read_unit_bytes(self, topic_id: int, queue_id: int, start: int, count: int) -> bytes:
-        """Returns packed ConsumeQueue units of 20 bytes (`state_keys.UNIT`), in queue order.
+        """Return up to `count` packed ConsumeQueue units (`keys.UNIT`) from offset `start`.
 
-        Args:
-            topic_id: The topic's number.
-            queue_id: The queue.
-            start: Queue offset of the first unit.
-            count: Wanted units; fewer are returned at the end of the queue.
+        The result is shorter at the end of the queue, and empty if `start` is the maximum offset.
 
         Raises:
-            OffsetOutOfRangeError: `start` lies outside `[min, max]`; at max nothing is returned.
-            CorruptRecordError: The store does not hold what its bounds promise.
+            OffsetOutOfRangeError: `start` is outside `[min, max]`.
+            CorruptRecordError: Units within the queue's bounds are missing.
 
         Cost:
             About a microsecond per 32 units.
@@ -365,14 +358,14 @@ class StateStore:
         return units
 
     def read_units(self, topic_id: int, queue_id: int, start: int, count: int) -> list[QueueUnit]:
-        """Returns ConsumeQueue units in queue order; see `read_unit_bytes`."""
+        """Return decoded ConsumeQueue units in queue order. See `read_unit_bytes`."""
         data = self.read_unit_bytes(topic_id, queue_id, start, count)
         return [QueueUnit(*fields) for fields in keys.UNIT.iter_unpack(data)]
 
     # --- consumer offsets -------------------------------------------------------------------
 
     def consumer_offset(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Returns the next queue offset the group will consume, or None if none is stored."""
+        """Return the next offset that the group will consume, or None if none is stored."""
         config = self._tables.topics.get(topic)
         name = group.encode()
         if config is None or not 0 < len(name) <= keys.NAME_BYTES_MAX or queue_id < 0:
@@ -385,7 +378,7 @@ class StateStore:
         return None if value is None else int(keys.CONSUMER_OFFSET.unpack(value)[0])
 
     def consumer_offsets(self, group: str) -> dict[tuple[str, int], int]:
-        """Returns all stored offsets of a group by (topic, queue id)."""
+        """Return a consumer group's stored offsets by (topic, queue id)."""
         name = group.encode()
         if not 0 < len(name) <= keys.NAME_BYTES_MAX:
             return {}
@@ -397,7 +390,7 @@ class StateStore:
         return offsets
 
     def groups_with_offsets(self) -> list[str]:
-        """Returns the names of all groups that have stored offsets, in byte order."""
+        """Return the names of all consumer groups with stored offsets, in key order."""
         with self._environment.read() as transaction:
             cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
             names = []
@@ -413,14 +406,10 @@ class StateStore:
     def find_send(
         self, producer_id: int, topic_id: int, queue_id: int, sequence: int, count: int
     ) -> LaneBatch | Repeated:
-        """Returns where a producer's request is stored already, or what it is otherwise.
+        """Return the stored request that a send duplicates, or else its `DuplicateStatus`.
 
-        Args:
-            producer_id: The producer.
-            topic_id: The topic's number.
-            queue_id: The queue.
-            sequence: The producer's number of the request's first message.
-            count: The request's messages.
+        `sequence` is the sequence number of the send's first message, and `count` is its number of
+        messages.
         """
         lane = self._tables.lanes.get(LANE_KEY.pack(producer_id, topic_id, queue_id))
         return find_batch(lane, sequence, count)
@@ -437,17 +426,17 @@ class StateStore:
         end_ms: int = 1 << 62,
         limit: int = 32,
     ) -> list[int]:
-        """Returns physical offsets of messages with a key, the newest first.
+        """Return the physical offsets of the messages with a key, newest first.
 
-        Keys of more than 64 bytes are compared by hash: the caller compares the messages found.
+        Keys longer than 64 bytes are matched by hash, so the caller must check the messages.
 
         Args:
-            topic_id: The topic's number.
-            key: The unique key, or one of the user's keys.
-            unique: Which of the two.
-            begin_ms: Oldest store timestamp wanted.
-            end_ms: Newest store timestamp wanted.
-            limit: At most so many; at most 65,536 entries of the key are looked at.
+            topic_id: The topic's id.
+            key: A unique key or a user key.
+            unique: Whether `key` is a unique key.
+            begin_ms: Earliest store timestamp.
+            end_ms: Latest store timestamp.
+            limit: Maximum number of results. At most 65,536 index entries are scanned.
         """
         encoded = key.encode()
         if not encoded or topic_id not in self._tables.topic_names or limit <= 0:
@@ -463,14 +452,10 @@ class StateStore:
         )
 
     def highest_unique_key(self, topic_id: int, beginning: str, length: int) -> str:
-        """Returns the highest unique key of a topic that begins so; empty without one.
+        """Return a topic's highest unique key with this prefix and length, or "".
 
-        Keys of messages that are gone may still count, and those of messages that wait do not.
-
-        Args:
-            topic_id: The topic's number.
-            beginning: What the keys have in common.
-            length: Of the keys, in bytes; at most 64.
+        `length` is in bytes and at most 64. Keys of expired messages may still be found. Keys of
+        messages that are not yet in a queue are not.
         """
         found = highest_unique_key(self._environment, topic_id, beginning.encode(), length)
         return found.decode(errors="replace")
@@ -479,15 +464,15 @@ class StateStore:
 
     @contextmanager
     def write(self) -> Iterator[WriteBatch]:
-        """Collects changes and commits them in one transaction when the block ends.
+        """Yield a batch and commit it in one transaction when the block ends.
 
-        An exception in the block, or a failed commit, leaves store and tables as they were.
+        An exception in the block or a failed commit leaves the store unchanged.
 
         Raises:
-            DiskFullError: From the end of the block: nothing was written.
-            DiskFailureError: The disk failed; the replica must stop.
+            DiskFullError: The commit found no space. Nothing was written.
+            DiskFailureError: The disk failed, and the replica must stop.
 
-        Durability: written on return.
+        Durability: in the page cache on return.
         """
         invariant(not self._batch_open, "two write batches at once")
         self._batch_open = True
@@ -502,9 +487,9 @@ class StateStore:
 
     @contextmanager
     def copying(self) -> Iterator[Callable[[Path], None]]:
-        """Lets the block copy the state: what it gets may be called once, on another thread.
+        """Yield a function that copies the state. Call it at most once, on any thread.
 
-        The copy is of one moment between the call and its end. Writes go on meanwhile.
+        The copy is a consistent view of one moment during that call. Writes continue meanwhile.
         """
         self._environment.begin_copy()
         try:
@@ -513,20 +498,20 @@ class StateStore:
             self._environment.end_copy()
 
     def release_pages(self) -> None:
-        """Gives memory back that a copy takes while it runs; to be called now and then."""
+        """Release the pages that a running copy has made resident. Call periodically."""
         self._environment.release_pages()
 
     def replace(self) -> None:
-        """Goes on with the file that `snapshots.copy_checked` has put beside the live one.
+        """Switch to the data file that `snapshots.copy_checked` has prepared.
 
-        Whoever keeps something of the state is told (`rows.on_replaced`) before this returns.
+        The `rows.on_replaced` callbacks run before this method returns.
 
         Raises:
-            DiskFailureError: It cannot be used; the replica must stop.
+            DiskFailureError: The file is unusable, and the replica must stop.
 
-        Durability: synced on return; interrupted, the old file is there or the new one.
+        Durability: synced on return. A crash leaves either the old or the new file.
         """
-        invariant(not self._batch_open, "the state is replaced within a batch")
+        invariant(not self._batch_open, "cannot replace the state during a write batch")
         with store_errors(self._path):
             self._environment.replace_file(lambda: replace_data_file(self._path))
         _check_format(self._environment)
@@ -536,7 +521,7 @@ class StateStore:
     # --- inspection -------------------------------------------------------------------------
 
     def statistics(self) -> StateStatistics:
-        """Returns sizes."""
+        """Return the store's counts and sizes."""
         tables = self._tables
         return StateStatistics(
             applied_index=tables.applied_index,
@@ -549,11 +534,11 @@ class StateStore:
         )
 
     def digest(self) -> str:
-        """Returns a hash over the whole visible state, equal on replicas with equal state.
+        """Return a hash of the visible state, for comparing replicas.
 
-        What deleted topics and retention have left behind and has not been removed yet does not
-        count.
-        Cost: reads everything.
+        Rows that are waiting for garbage collection are excluded.
+
+        Cost: reads the whole state.
         """
         hasher = hashlib.sha256()
         live = self._tables.topic_names
@@ -600,7 +585,7 @@ class StateStore:
 
 
 def _check_format(environment: LmdbEnvironment) -> None:
-    """Stores the format version in a new environment and compares it in an old one."""
+    """Write the format version to a new environment, or check it in an existing one."""
     database = environment.databases["meta"]
     with environment.read() as transaction:
         value = transaction.get(keys.FORMAT_KEY, db=database)
@@ -665,6 +650,6 @@ def _discard(path: Path, reason: str, restore: Callable[[Path], object] | None) 
 
 
 def _restore(path: Path, restore: Callable[[Path], object] | None) -> None:
-    (path / LOCK_FILE).unlink(missing_ok=True)  # its readers belong to another file
+    (path / LOCK_FILE).unlink(missing_ok=True)  # its reader table refers to the old file
     if restore is not None:
         restore(path)

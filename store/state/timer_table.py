@@ -1,12 +1,12 @@
-"""Timers: stored messages that wait for their time, ordered by it. Tables `timers`, `timer_keys`.
+"""The timer tables, which store delayed messages in order of delivery time.
 
-    timers       delivery time ms u64 | physical offset u64  -> the waiting message, as stored
-    timer_keys   hash of the unique key, 16 bytes | the 16 bytes above  -> nothing
+    timers       delivery time ms u64 | physical offset u64  -> the message in stored format
+    timer_keys   hash of the unique key, 16 bytes | the 16 bytes above  -> empty
 
-The message itself is in the table, not only its place in the log: a message may wait for longer
-than the log is retained, and what it costs must not depend on how long it waits. The physical
-offset makes the key unique and keeps messages that are due at the same time in the order in which
-they were stored. The second table finds a timer by the message's unique key, to recall it.
+The table contains the whole message, not a log offset, because a delay can exceed the log's
+retention and must not pin old segments. The physical offset makes the key unique, and keeps
+messages with the same delivery time in store order. `timer_keys` finds a timer by the message's
+unique key, for recalls.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ DATABASE_NAMES: Final = (TIMERS, TIMER_KEYS)
 TIMER_KEY: Final = Struct(">QQ")
 TIMER_KEY_BYTES: Final = TIMER_KEY.size
 _HASH_BYTES: Final = 16
-_FOUND_MAX: Final = 64  # timers of one unique key that are looked at
+_FOUND_MAX: Final = 64  # maximum timers returned for one unique key
 
 Buffer = bytes | bytearray | memoryview
 
 
 class Timer(NamedTuple):
-    """A message that waits.
+    """A pending delayed message.
 
     Attributes:
-        key: Delivery time and physical offset, packed: its name in commands.
-        stored: The waiting message as it lies in the log.
+        key: The packed delivery time and physical offset, which identify the timer in commands.
+        stored: The message in stored format.
     """
 
     key: bytes
@@ -43,12 +43,12 @@ class Timer(NamedTuple):
 
     @property
     def deliver_ms(self) -> int:
-        """When it is due, in ms since the epoch."""
+        """The delivery time in ms since the epoch."""
         return int(TIMER_KEY.unpack(self.key)[0])
 
 
 def timer_key(deliver_ms: int, physical_offset: int) -> bytes:
-    """Returns the name of a timer."""
+    """Return the key that identifies a timer."""
     return TIMER_KEY.pack(deliver_ms, physical_offset)
 
 
@@ -57,7 +57,7 @@ def _unique_stem(unique_key: bytes) -> bytes:
 
 
 class TimerChanges:
-    """The timers' part of one write batch: collected first, executed in its transaction."""
+    """A write batch's pending changes to the timer tables."""
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self._environment = environment
@@ -66,38 +66,38 @@ class TimerChanges:
         self.bytes_estimate = 0
 
     def add(self, key: bytes, stored: Buffer, unique_key: bytes) -> None:
-        """Adds a timer.
+        """Add a timer.
 
         Args:
-            key: Its name.
-            stored: The message. Not copied: must not change until the batch is committed.
-            unique_key: Of the message, for recalling it.
+            key: The timer's key, from `timer_key`.
+            stored: The message. It is not copied and must not change before the commit.
+            unique_key: The message's unique key, for recalls.
         """
         self._added[key] = (stored, unique_key)
-        # A message over a page's half gets pages of its own; two tables have pages to touch.
+        # A message larger than half a page needs overflow pages, and both tables dirty pages.
         self.bytes_estimate += 2 * len(stored) + 16_384
 
     def exists(self, key: bytes) -> bool:
-        """Says whether a timer is pending as this batch has made it."""
+        """Return whether a timer exists, including pending changes."""
         return key in self._added or (
             key not in self._removed and _get(self._environment, key) is not None
         )
 
     def remove(self, key: bytes, unique_key: bytes) -> None:
-        """Removes a timer that exists."""
+        """Remove an existing timer."""
         if self._added.pop(key, None) is None:
             self._removed[key] = unique_key
             self.bytes_estimate += 16_384
 
     def stored(self, key: bytes) -> Buffer | None:
-        """Returns the message of a pending timer, as this batch has made it."""
+        """Return a timer's message, including pending changes, or None."""
         added = self._added.get(key)
         if added is not None:
             return added[0]
         return None if key in self._removed else _get(self._environment, key)
 
     def execute(self, transaction: WriteTransaction) -> None:
-        """Writes the changes; may be called again in a fresh transaction."""
+        """Write the changes. May be called again with a new transaction."""
         databases = self._environment.databases
         timers, unique = databases[TIMERS], databases[TIMER_KEYS]
         for key, unique_key in self._removed.items():
@@ -109,18 +109,18 @@ class TimerChanges:
 
 
 class TimerReader:
-    """Reads the pending timers as committed. Made by `StateStore`."""
+    """A reader of the committed timers, available as `StateStore.timers`."""
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self._environment = environment
 
     def count(self) -> int:
-        """Returns how many timers are pending. Cost: constant."""
+        """Return the number of pending timers, in constant time."""
         with self._environment.read() as transaction:
             return int(transaction.stat(self._environment.databases[TIMERS])["entries"])
 
     def used_bytes(self) -> int:
-        """Returns the room that pending timers take. Cost: constant."""
+        """Return the disk space that pending timers use, in constant time."""
         with self._environment.read() as transaction:
             total = 0
             for name in DATABASE_NAMES:
@@ -130,11 +130,11 @@ class TimerReader:
         return total
 
     def exists(self, key: bytes) -> bool:
-        """Says whether a timer is pending."""
+        """Return whether a timer is pending."""
         return _get(self._environment, key) is not None
 
     def next_due_ms(self, skip: Collection[bytes] = ()) -> int | None:
-        """Returns when the first timer that is not to be skipped is due, None if there is none."""
+        """Return the earliest delivery time of the timers not in `skip`, or None."""
         with self._environment.read() as transaction:
             cursor = transaction.cursor(self._environment.databases[TIMERS])
             found = cursor.first()
@@ -148,15 +148,15 @@ class TimerReader:
     def due(
         self, now_ms: int, *, count_max: int, bytes_max: int, skip: Collection[bytes] = ()
     ) -> list[Timer]:
-        """Returns timers whose time has come, in the order of their times.
+        """Return the timers that are due, in order of delivery time.
 
         Args:
-            now_ms: The present.
-            count_max: At most so many.
-            bytes_max: At most so many bytes of messages, but at least one message.
-            skip: Names of timers to leave out.
+            now_ms: The current time.
+            count_max: Maximum number of timers.
+            bytes_max: Limit on the total message size. The first message may exceed it.
+            skip: Keys of timers to omit.
 
-        Cost: proportional to what is returned and skipped, whatever else is pending.
+        Cost: proportional to the number of timers returned or skipped.
         """
         timers: list[Timer] = []
         size = 0
@@ -177,9 +177,9 @@ class TimerReader:
         return timers
 
     def find(self, unique_key: bytes) -> list[Timer]:
-        """Returns the pending timers of a message by its unique key, at most 64.
+        """Return up to 64 pending timers for a message's unique key.
 
-        The key is compared by hash: the caller compares the messages.
+        The key is matched by hash, so the caller must check the messages.
         """
         stem = _unique_stem(unique_key)
         keys: list[bytes] = []

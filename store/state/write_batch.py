@@ -1,14 +1,13 @@
-"""One write transaction over the state of a replica, collected first and executed at the end.
+"""A batch of state changes that is buffered in memory and committed as one LMDB transaction.
 
-Collecting first has three reasons: a transaction that fails (no map space, no disk space) can be
-run again or dropped without undoing anything; units and index entries of many log entries go to
-LMDB sorted, through one cursor; and the tables in memory change only if the commit succeeded.
+Buffering has three benefits. A transaction that runs out of map or disk space can be retried or
+dropped without an undo step. Units and index entries of many log entries reach LMDB sorted, through
+one cursor. The in-memory tables change only after a successful commit.
 
-Deleting a topic takes its tables, bounds and consumer offsets away at once. Its ConsumeQueue and
-key index, which may be millions of pairs, are only unreachable from then on: topic ids are never
-used again. Later transactions remove them, a bounded number each. The same holds for what
-retention leaves behind: ConsumeQueue chunks below a queue's minimum, and index entries of messages
-that are gone.
+Deleting a topic removes its configuration, queue bounds and consumer offsets immediately. Its
+ConsumeQueue and key index, possibly millions of rows, merely become unreachable, because topic ids
+are never reused. Later transactions delete them incrementally, as they do the rows of expired
+messages (`garbage_collection`).
 """
 
 from __future__ import annotations
@@ -44,11 +43,11 @@ DATABASE_NAMES: Final = (
 
 Buffer = bytes | bytearray | memoryview
 _encode = msgspec.msgpack.Encoder().encode
-_NAME_ROOM_BYTES: Final = 4096  # one touched page for each small change, as an estimate
+_NAME_ROOM_BYTES: Final = 4096  # estimate: each small change dirties one page
 
 
 class ConsumerOffset(NamedTuple):
-    """The next queue offset that a group will consume from a queue."""
+    """The next queue offset that a consumer group will consume from a queue."""
 
     group: str
     topic: str
@@ -57,7 +56,7 @@ class ConsumerOffset(NamedTuple):
 
 
 class _Run:
-    """Units to be added at the end of one queue."""
+    """ConsumeQueue units to be appended to one queue."""
 
     __slots__ = ("first", "offset_min", "parts", "stop")
 
@@ -69,9 +68,10 @@ class _Run:
 
 
 class WriteBatch:
-    """Changes that become visible together. Made by `StateStore.write`.
+    """State changes that are committed atomically. Created by `StateStore.write`.
 
-    Names have been checked by whoever made the log entry: 1 to 255 bytes in UTF-8.
+    All read methods include the batch's pending changes. The proposer of a log entry has already
+    validated its names: 1 to 255 bytes of UTF-8.
     """
 
     def __init__(self, environment: LmdbEnvironment, tables: StateTables) -> None:
@@ -94,25 +94,22 @@ class WriteBatch:
     # --- topics and groups ------------------------------------------------------------------
 
     def topic(self, name: str) -> TopicConfig | None:
-        """Returns the topic as this batch has made it."""
+        """Return the topic, or None."""
         return self._tables.topics.get(name)
 
     def has_topic(self, topic_id: int) -> bool:
-        """Says whether there is a topic of that number, as this batch has made it."""
+        """Return whether a topic with this id exists."""
         return topic_id in self._tables.topic_names
 
     def group(self, name: str) -> GroupConfig | None:
-        """Returns the group as this batch has made it."""
+        """Return the consumer group, or None."""
         return self._tables.groups.get(name)
 
     def put_topic(self, config: TopicConfig) -> TopicConfig:
-        """Creates a topic with the next topic id, or changes one, which keeps its id.
+        """Create or update a topic and return it as stored.
 
-        Args:
-            config: The topic; its `topic_id` is ignored.
-
-        Returns:
-            The topic as stored.
+        `config.topic_id` is ignored: a new topic gets the next id, and an existing topic keeps its
+        id.
         """
         _check_name(config.name)
         existing = self._tables.topics.get(config.name)
@@ -129,11 +126,7 @@ class WriteBatch:
         return stored
 
     def delete_topic(self, name: str) -> bool:
-        """Removes a topic, its queues and all consumer offsets in it.
-
-        Returns:
-            Whether it existed.
-        """
+        """Delete a topic with its queues and consumer offsets. Return whether it existed."""
         existing = self._tables.topics.get(name)
         if existing is None:
             return False
@@ -157,7 +150,7 @@ class WriteBatch:
         return True
 
     def put_group(self, config: GroupConfig) -> GroupConfig:
-        """Creates or changes a consumer group."""
+        """Create or update a consumer group."""
         _check_name(config.name)
         if self._tables.groups.get(config.name) != config:
             self._own_groups()
@@ -166,14 +159,9 @@ class WriteBatch:
         return config
 
     def delete_group(self, name: str, *, delete_offsets: bool) -> bool:
-        """Removes a consumer group.
+        """Delete a consumer group and return whether it existed.
 
-        Args:
-            name: The group; it need not exist for its offsets to be removed.
-            delete_offsets: Remove its consumer offsets too.
-
-        Returns:
-            Whether the group existed.
+        With `delete_offsets`, also delete its offsets, even if the group does not exist.
         """
         _check_name(name)
         if delete_offsets:
@@ -193,10 +181,10 @@ class WriteBatch:
     # --- offsets and messages ---------------------------------------------------------------
 
     def put_consumer_offsets(self, offsets: Iterable[ConsumerOffset]) -> int:
-        """Stores consumer offsets; the last of several for one queue wins.
+        """Store consumer offsets. The last offset given for a queue wins.
 
         Returns:
-            How many were stored: those of topics that do not exist are not.
+            The number of offsets stored. Offsets for unknown topics are skipped.
         """
         topics = self._tables.topics
         count = 0
@@ -212,7 +200,7 @@ class WriteBatch:
         return count
 
     def consumer_offset(self, group: str, topic_id: int, queue_id: int) -> int | None:
-        """Returns a consumer offset as this batch has made it, None if none is stored."""
+        """Return a consumer offset, or None if none is stored."""
         name = group.encode()
         key = keys.consumer_offset_key(name, topic_id, queue_id)
         value = self._offsets.get(key)
@@ -223,9 +211,9 @@ class WriteBatch:
         return None if value is None else int(keys.CONSUMER_OFFSET.unpack(value)[0])
 
     def groups_in(self, topic_id: int) -> list[str]:
-        """Returns the names of groups with offsets in a topic, as this batch has made it, sorted.
+        """Return the sorted names of the consumer groups with offsets in a topic.
 
-        Cost: a look at every group that has offsets at all.
+        Cost: one seek for every consumer group with offsets in any topic.
         """
         keys_of = keys.split_consumer_offset_key
         names = {name for name, of, _ in map(keys_of, self._offsets) if of == topic_id}
@@ -242,7 +230,7 @@ class WriteBatch:
         return sorted(name.decode() for name in names)
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
-        """Returns a queue's minimum and maximum as this batch has made them."""
+        """Return a queue's minimum and maximum offset."""
         queue = (topic_id, queue_id)
         run = self._runs.get(queue)
         low, high = self._base.bounds.get(queue, (0, 0))
@@ -251,15 +239,15 @@ class WriteBatch:
         return self._minimums.get(queue, low), high
 
     def queue_ids(self, topic_id: int) -> list[int]:
-        """Returns the queues of a topic that hold or held messages, sorted."""
+        """Return the sorted ids of a topic's queues that have ever had messages."""
         found = {queue_id for of, queue_id in (*self._base.bounds, *self._runs) if of == topic_id}
         return sorted(found)
 
     def begin_queue(self, topic_id: int, queue_id: int, offset: int) -> None:
-        """Lets a queue that never held a message begin at an offset: the first one of a chunk."""
+        """Set the first offset of an unused queue. `offset` must be at a chunk boundary."""
         invariant(
             self.queue_bounds(topic_id, queue_id) == (0, 0) and not offset % keys.CHUNK_UNITS,
-            "a queue cannot begin there",
+            "a queue's first offset requires an unused queue and a chunk boundary",
             topic_id=topic_id,
             queue_id=queue_id,
             offset=offset,
@@ -269,16 +257,16 @@ class WriteBatch:
     def append_units(
         self, topic_id: int, queue_id: int, first_offset: int, units: Buffer
     ) -> int | None:
-        """Adds ConsumeQueue units at the end of a queue.
+        """Append ConsumeQueue units to a queue.
 
         Args:
-            topic_id: The topic's number.
-            queue_id: The queue.
-            first_offset: Queue offset of the first unit. Invariant: the queue's maximum so far.
-            units: Packed units. Not copied: must not change until the batch is committed.
+            topic_id: The topic's id.
+            queue_id: The queue's id.
+            first_offset: Queue offset of the first unit. Must equal the queue's maximum offset.
+            units: Packed units. They are not copied and must not change before the commit.
 
         Returns:
-            The queue's new maximum, or None (and nothing added) if there is no such topic.
+            The queue's new maximum offset, or None if the topic does not exist.
         """
         if topic_id not in self._tables.topic_names:
             return None
@@ -289,7 +277,7 @@ class WriteBatch:
         size = len(units)
         count = size // keys.UNIT_BYTES
         if first_offset != run.stop or count * keys.UNIT_BYTES != size or not size:
-            invariant(  # asked only then: this is done for every queue of an entry
+            invariant(  # behind the `if` to keep the call off the hot path
                 False,
                 "queue offsets not contiguous",
                 topic_id=topic_id,
@@ -304,7 +292,7 @@ class WriteBatch:
         return run.stop
 
     def trim_queue(self, topic_id: int, queue_id: int, offset_min: int) -> None:
-        """Raises a queue's minimum, at most to its maximum; never lowers it."""
+        """Raise a queue's minimum offset, at most to its maximum. Never lower it."""
         queue = (topic_id, queue_id)
         if topic_id not in self._tables.topic_names:
             return
@@ -317,24 +305,24 @@ class WriteBatch:
 
     @property
     def level(self) -> int:
-        """Which commands the group may use, and what they mean."""
+        """The broker group's feature level."""
         return self._tables.level
 
     def raise_level(self, level: int) -> None:
-        """Sets the level. Never goes back."""
+        """Raise the feature level. A lower value is ignored."""
         self._tables.level = max(level, self._tables.level)
 
     def set_retained(self, physical_offset: int) -> None:
-        """Says that messages before this physical offset are gone. Never goes back."""
+        """Record that messages below `physical_offset` have expired. Ignore a lower value."""
         if physical_offset > self._tables.retained_offset:
             self._tables.retained_offset = physical_offset
 
     def put_keys(self, key_bytes: int, records: Buffer) -> None:
-        """Adds key index entries of one length.
+        """Add packed key index entries whose keys all have the same length.
 
         Args:
             key_bytes: Length of each index key.
-            records: Concatenated pairs of index key and 8-byte store timestamp; see `state_keys`.
+            records: Concatenated pairs of index key and 8-byte store timestamp. See `keys`.
         """
         rest = len(records) % (key_bytes + keys.KEY_VALUE_BYTES)
         invariant(
@@ -347,27 +335,27 @@ class WriteBatch:
         self.put_index(list(pairs))
 
     def put_index(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        """Adds key index entries: index keys and store timestamps."""
+        """Add key index entries, given as (index key, store timestamp)."""
         self._index_pairs += pairs
-        # Near-sequential keys share pages; a scattered one touches a page of its own.
+        # Nearly sequential keys share pages, but each scattered key dirties its own page.
         self._bytes_estimate += 768 * len(pairs) + _NAME_ROOM_BYTES
 
     @property
     def digest(self) -> bytes:
-        """Returns the digest as this batch has made it."""
+        """The running digest of all applied entries."""
         return self._tables.digest
 
     def set_digest(self, digest: bytes) -> None:
-        """Sets the digest of everything applied."""
+        """Set the running digest."""
         self._tables.digest = digest
 
     def checkpoint(self, index: int) -> None:
-        """Remembers the digest as that of the state after this entry."""
+        """Save the current digest as the checkpoint for log entry `index`."""
         kept = self._tables.checkpoints[1 - keys.CHECKPOINTS_KEPT :]
         self._tables.checkpoints = (*kept, (index, self._tables.digest))
 
     def digest_at(self, index: int) -> bytes | None:
-        """Returns the digest that was remembered for an entry, None if none (any more) is."""
+        """Return the checkpointed digest for log entry `index`, or None."""
         return dict(self._tables.checkpoints).get(index)
 
     def record_sends(
@@ -379,27 +367,24 @@ class WriteBatch:
         timestamp_ms: int,
         without: Collection[int] = (),
     ) -> None:
-        """Remembers an entry's requests, so that a repetition is known; see `producer_lanes`."""
+        """Record an entry's sends for deduplication. See `producer_state`."""
         self._lanes.record(
             sends, limits=limits, index=index, timestamp_ms=timestamp_ms, without=without
         )
 
     def record_lone_sends(self, lanes: Mapping[bytes, list[LoneSend]], limits: LaneLimits) -> None:
-        """Remembers the requests of entries that have one each; see `producer_lanes`."""
+        """Record the sends of single-message entries in bulk. See `producer_state`."""
         self._lanes.record_lone(lanes, limits)
 
     def set_applied(self, index: int, term: int) -> None:
-        """Sets the applied index and its term."""
+        """Set the applied index and its term."""
         self._tables.applied_index = index
         self._tables.applied_term = term
 
     # --- commit -----------------------------------------------------------------------------
 
     def commit(self) -> StateTables:
-        """Executes everything in one transaction.
-
-        Returns:
-            The new tables.
+        """Write all changes in one transaction and return the new in-memory tables.
 
         Raises:
             DiskFullError: Nothing was written.
@@ -407,7 +392,7 @@ class WriteBatch:
         small = len(self._changed_topics) + len(self._changed_groups) + len(self._dead_topics)
         small += len(self._minimums)
         estimate = self._bytes_estimate + _NAME_ROOM_BYTES * (8 + small)
-        # Producer ids are random: each lane touches a page of its own.
+        # Producer ids are random, so each producer state row dirties its own page.
         estimate += 256 * len(self._offsets) + _NAME_ROOM_BYTES * len(self._lanes.changed)
         estimate += self.timers.bytes_estimate
         estimate += self.rows.bytes_estimate
@@ -432,6 +417,8 @@ class WriteBatch:
             )
 
         self._environment.write(operations, bytes_estimate=estimate)
+        # Update shared in-memory state only after the commit, so that a batch that failed on a full
+        # disk can be applied again.
         tables.garbage, tables.trimmed, tables.sweep = cleaned
         self._lanes.apply()
         bounds = self._base.bounds
@@ -443,7 +430,7 @@ class WriteBatch:
         return self._tables
 
     def _new_bounds(self) -> dict[tuple[int, int], tuple[int, int]]:
-        """Returns the bounds of every queue that this batch has changed."""
+        """Return the new bounds of every queue that this batch has changed."""
         changed = {queue: (run.offset_min, run.stop) for queue, run in self._runs.items()}
         for queue, minimum in self._minimums.items():
             _, high = changed.get(queue) or self._base.bounds.get(queue, (0, 0))
@@ -502,6 +489,8 @@ class WriteBatch:
         if (tables.digest, tables.checkpoints) != (self._base.digest, self._base.checkpoints):
             packed = [keys.CHECKPOINT.pack(*checkpoint) for checkpoint in tables.checkpoints]
             transaction.put(keys.DIGEST_KEY, b"".join([tables.digest, *packed]), db=meta)
+        # Invariant: the applied index is committed in the same transaction as the entries' effects.
+        # Replay after a crash then neither skips nor repeats an entry.
         if tables.applied_index != self._base.applied_index:
             applied = keys.APPLIED.pack(tables.applied_index, tables.applied_term)
             transaction.put(keys.APPLIED_KEY, applied, db=meta)
@@ -581,9 +570,10 @@ def _put_table(
 
 
 def _put_index(cursor: ReadCursor, pairs: list[tuple[bytes, bytes]]) -> None:
-    """Puts index entries in the order of their keys, of which each names another message.
+    """Insert key index entries, whose keys must be distinct, in key order.
 
-    What belongs behind all others is appended: that searches for no place and fills the pages.
+    If all keys sort after the existing keys, use LMDB's append mode, which skips the search and
+    fills pages completely.
     """
     pairs.sort()
     is_behind = not cursor.last() or cursor.key() < pairs[0][0]
