@@ -1,8 +1,11 @@
-"""Celery's and kombu's transport: `broker_url = "dledger://host:9876"`. See docs/celery.md.
+"""The kombu transport for Celery: `broker_url = "dledger://host:9876"`. See docs/celery.md.
 
-Who imports kombu knows that URL already (`alias`, an entry point); nothing else needs to be set.
-`names`, `options` and `payload` decide without I/O; `link` is a process's way to the cluster, which
-`feeding`, `holding` and `tails` use on its loop; `channel` and `transport` are what kombu sees.
+An entry point registers the URL scheme when kombu is imported (`registration`), so no other setup
+is needed.
+
+`transport` and `channel` implement kombu's interfaces. `naming`, `options` and `payload` convert
+names, settings and messages without I/O. `cluster_client` runs the event loop on which `fetcher`
+and `mailboxes` receive messages, and `prefetch` and `inbox` pass them to kombu's thread.
 """
 
 from __future__ import annotations

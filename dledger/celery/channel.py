@@ -1,7 +1,4 @@
-"""What kombu calls a channel: publishes, consumes, and settles what it has got.
-
-`with producer.batch():` sends many messages in the time of one.
-"""
+"""The kombu channel: publishing, queue declaration, consuming and acknowledgement."""
 
 from __future__ import annotations
 
@@ -35,32 +32,35 @@ logger = logging.getLogger(__name__)
 
 
 class PublishBatch:
-    """Messages of one such block, as kombu asks for them."""
+    """The messages of one `with producer.batch():` block, which are sent concurrently.
+
+    The batch is flushed when the block ends and whenever it reaches `max_size` messages.
+    """
 
     def __init__(self, channel: Channel, max_size: int) -> None:
-        """Sends when the block ends, and whenever it has so many messages."""
         self.channel = channel
         self._max_size = max_size
         self._waiting: list[tuple[dict[str, Any], Place]] = []
 
     def publish(self, message: dict[str, Any], **kwargs: Any) -> None:
-        """Takes a message; it is sent later."""
+        """Add a message to the batch."""
         self._waiting.append((message, self.channel.route(message, **kwargs)))
         if len(self._waiting) >= self._max_size:
             self.flush()
 
     def flush(self) -> None:
-        """Sends what was taken; on return it is committed.
+        """Send the pending messages and wait until they are committed.
 
         Raises:
-            BatchPublishError: Some messages are not, or not certainly, stored; others are.
+            BatchPublishError: Some sends failed or have an unknown outcome; others may have
+                succeeded.
         """
         waiting, self._waiting = self._waiting, []
         if waiting:
             try:
                 self.channel.link.run(self._send(waiting))
             except DLedgerError as error:
-                from kombu.exceptions import BatchPublishError  # as new as batches
+                from kombu.exceptions import BatchPublishError  # absent in kombu without batches
 
                 text = f"some of {len(waiting)} messages may not have been sent: {error}"
                 raise BatchPublishError(text) from error
@@ -76,31 +76,31 @@ class PublishBatch:
                 raise result
 
     def discard(self) -> None:
-        """Forgets what was not sent."""
+        """Discard the pending messages."""
         self._waiting.clear()
 
     def close(self) -> None:
-        """Does nothing more."""
+        """Do nothing: a batch holds no resources."""
 
 
 _TRANSIENT: Final = 1
-PutBack = Callable[[], None]  # for what the broker does not hold
+PutBack = Callable[[], None]  # requeues a mailbox message, which has no lease
 
 
 class QoS(virtual.QoS):
-    """Counts what is unacknowledged. The broker gives that to others if this process dies."""
+    """The count of unacknowledged messages. If the process dies, the broker redelivers them."""
 
     restore_at_shutdown = False
 
 
 class Channel(virtual.Channel):
-    """A channel."""
+    """A kombu channel to a dledger cluster."""
 
     QoS = QoS
     connection: Transport
     supports_fanout = True
     do_restore = False
-    body_encoding = None  # bodies travel as they are
+    body_encoding = None  # bodies are sent as raw bytes
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
@@ -121,7 +121,7 @@ class Channel(virtual.Channel):
         return estimate
 
     def _next_delivery_tag(self) -> str:
-        """Returns what is sent along; who receives the message gives it a tag of his own."""
+        """Return an empty tag: the receiving channel assigns its own."""
         return ""
 
     # --- publishing -----------------------------------------------------------------------------
@@ -129,16 +129,19 @@ class Channel(virtual.Channel):
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
     ) -> None:
-        """Publishes a message; on return it is committed.
+        """Publish a message and wait until it is committed.
 
-        Not yet if it is marked as transient, or `confirm_publish` is off.
+        The call does not wait if the message is transient or `confirm_publish` is off.
         """
         self._send(message, self.route(message, exchange, routing_key))
 
     def route(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
     ) -> Place:
-        """Prepares a message for sending; returns where it goes."""
+        """Add the delivery information to a message and return its destination.
+
+        A revoke command also recalls the delayed tasks that it names.
+        """
         self._inplace_augment_message(message, exchange, routing_key)
         kind = self.typeof(exchange).type if exchange else "direct"
         if exchange.endswith(".pidbox") and kind == "fanout":
@@ -146,16 +149,16 @@ class Channel(virtual.Channel):
         return self._names.sent_to(exchange, kind, routing_key or "")
 
     def sending(self, payload: dict[str, Any], place: Place) -> Coroutine[Any, Any, None]:
-        """Returns the work of sending a message.
+        """Encode a message and return a coroutine that sends it.
 
         Raises:
-            MessageRejectedError: It cannot be sent.
+            MessageRejectedError: The message is invalid.
         """
         message, deliver_at = to_message(payload, place)
         return self.link.send(message, deliver_at, is_exchange=place.is_shared)
 
     def create_publish_batch(self, max_size: int) -> PublishBatch:
-        """Returns what sends many messages at once."""
+        """Return a new batch for `producer.batch()`."""
         return PublishBatch(self, max_size)
 
     def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
@@ -173,14 +176,14 @@ class Channel(virtual.Channel):
     # --- queues ---------------------------------------------------------------------------------
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
-        """Returns what a queue is declared with, by the names that RabbitMQ has given it."""
+        """Return the queue arguments under their RabbitMQ names."""
         prepared: dict[str, Any] = to_rabbitmq_queue_arguments(arguments, **options)
         return prepared
 
     def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:
-        """Creates a queue; `passive`: returns how long one is that exists.
+        """Create a queue or, with `passive`, return the size of an existing one.
 
-        Who only publishes need not have the right to know that, and is not asked for it.
+        Only `passive` queries the size, since a publisher may lack the permission to read it.
         """
         if passive:
             return super().queue_declare(queue, passive=True, **kwargs)
@@ -221,7 +224,7 @@ class Channel(virtual.Channel):
         self.connection.bindings.setdefault(queue, []).append(binding)
 
     def _topics(self, queue: str) -> dict[str, list[Binding]]:
-        """Returns where a shared queue lies, and what is for it there."""
+        """Return the bindings of a shared queue, grouped by topic."""
         found: dict[str, list[Binding]] = {}
         own = self._names.own(queue)
         for binding in [own, *self.connection.bindings.get(queue, ())]:
@@ -245,7 +248,7 @@ class Channel(virtual.Channel):
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
-        """Deletes a queue with what is in it."""
+        """Delete a queue and its messages."""
         if if_empty and self._size(queue):
             return
         self.state.queue_bindings_delete(queue)
@@ -262,7 +265,7 @@ class Channel(virtual.Channel):
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **kwargs: Any
     ) -> None:
-        """Has messages of a queue handed to a callback."""
+        """Start delivering the messages of a queue to `callback`."""
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
         deliver = self.connection._callbacks[queue]
         mailbox = self.connection.mailbox(queue)
@@ -273,7 +276,7 @@ class Channel(virtual.Channel):
             self._shared(queue).consume(partial(self._deliver, deliver, no_ack))
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        """Ends that."""
+        """Cancel a consumer."""
         queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
         if queue is None:
@@ -297,7 +300,7 @@ class Channel(virtual.Channel):
         return self._tagged(*found)
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
-        """Returns the next message of a queue, if there is one."""
+        """Return the next message of a queue, or `None` if it is empty."""
         message = super().basic_get(queue, no_ack=no_ack, **kwargs)
         if message is not None and no_ack:
             self._end(message.delivery_tag, Ending.DONE)
@@ -330,28 +333,28 @@ class Channel(virtual.Channel):
             del self._held[payload["properties"]["delivery_tag"]]
         callback(payload)
 
-    # --- settling -------------------------------------------------------------------------------
+    # --- acknowledging --------------------------------------------------------------------------
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        """Says that a message is processed; `multiple`: all up to it."""
+        """Acknowledge a message and, with `multiple`, all earlier ones."""
         for tag in self._up_to(delivery_tag) if multiple else [delivery_tag]:
             self.qos.ack(tag)
             self._end(tag, Ending.DONE)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        """Gives a message back, or makes it a dead letter."""
+        """Requeue a message, or dead-letter it if `requeue` is false."""
         self.qos.ack(delivery_tag)
         self._end(delivery_tag, Ending.AGAIN if requeue else Ending.DEAD)
 
     def basic_recover(self, requeue: bool = False) -> None:
-        """Gives back all that is unacknowledged."""
+        """Requeue all unacknowledged messages."""
         for tag in list(self._held):
             self.basic_reject(tag, requeue=True)
 
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
     ) -> None:
-        """Sets how many messages may be unacknowledged; 0: any number."""
+        """Set the maximum number of unacknowledged messages; 0 means no limit."""
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
         self._supply.changed()
 
@@ -369,11 +372,11 @@ class Channel(virtual.Channel):
                 held()
             self._supply.changed()
         except ClientClosedError:
-            text = "message not %s, its connection is closed: it comes again"
+            text = "message not %s because its connection is closed; it will be redelivered"
             logger.warning(text, ending.value)
 
     def close(self) -> None:
-        """Gives back what is unacknowledged, once what is settled has reached the broker."""
+        """Send the pending acknowledgements and requeue the unacknowledged messages."""
         if self.closed:
             return
         super().close()
@@ -382,7 +385,7 @@ class Channel(virtual.Channel):
         try:
             self.link.run(self._close(queues))
         except DLedgerError as error:
-            logger.debug("channel not closed in order: %s", error)
+            logger.debug("channel not closed cleanly: %s", error)
 
     async def _close(self, queues: list[SharedQueue]) -> None:
         await self._supply.close(CLOSE_S)

@@ -1,7 +1,7 @@
-"""A process's way to a cluster: one loop, one producer, however many connections kombu opens.
+"""The event loop, producer and admin client that a process's kombu connections share.
 
-Celery keeps ten connections for publishing alone. A connection here is a share in a link; the last
-one to go closes it.
+Celery keeps ten connections for publishing alone. Each connection holds a reference to the
+`ClusterClient` of its cluster, which closes when the last reference is released.
 """
 
 from __future__ import annotations
@@ -34,30 +34,30 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 CLOSE_S: Final = 10.0
 _UNCONFIRMED_MAX: Final = 5000
-_EXCHANGE_QUEUES: Final = 1  # so that what is published to an exchange stays in order
+_EXCHANGE_QUEUES: Final = 1  # keeps the messages of an exchange in order
 
 
 class Link:
-    """Runs asynchronous clients of one cluster for the threads of this process."""
+    """The asyncio clients of one cluster, on a background loop shared by all threads."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.shares = 0
-        self.mailboxes: dict[str, Mailbox] = {}  # queues that belong to this process
+        self.mailboxes: dict[str, Mailbox] = {}  # the queues private to this process
         self._loop = BackgroundLoop(f"dledger {cluster.nameservers[0]}")
         self._producer: AsyncProducer | None = None
         self._admin: AsyncAdmin | None = None
         self._tasks = TaskSet()
         self._unconfirmed = Room(_UNCONFIRMED_MAX)
         self._creating = asyncio.Lock()
-        self._known: set[str] = set()  # topics and groups that need not be created
+        self._known: set[str] = set()  # topics, groups and settings known to exist
 
     def __repr__(self) -> str:
-        return f"<Link {self.cluster} shares={self.shares}>"
+        return f"<ClusterClient {self.cluster} references={self.shares}>"
 
     @property
     def identity(self) -> dict[str, Any]:
-        """What every client of the cluster is given."""
+        """The keyword arguments that connect a client to the cluster."""
         cluster = self.cluster
         return {
             "nameserver": cluster.nameservers,
@@ -68,13 +68,13 @@ class Link:
 
     @property
     def is_open(self) -> bool:
-        """Whether it can be used: not after it was closed, nor in a child of its process."""
+        """Whether the client is usable: false after `close` and in a forked child."""
         return self._loop.is_running
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Starts the loop and its clients. Needs no broker to be up yet."""
+        """Start the loop and the clients. The brokers need not be running yet."""
         forks.tell_in_child(self)
         self._loop.start()
         self._loop.run(self._start())
@@ -86,13 +86,13 @@ class Link:
         await self._admin.start()
 
     def close(self) -> None:
-        """Waits for what is on its way, and ends the loop."""
+        """Wait for the messages in flight, then stop the loop."""
         if not self._loop.is_running:
             return
         try:
             self._loop.run(self._close())
         except ClientClosedError:
-            pass  # by another thread
+            pass  # closed by another thread
         finally:
             self._loop.stop()
 
@@ -102,31 +102,34 @@ class Link:
         await self.admin.close()
 
     def forked(self) -> None:
-        """Leaves everything to the parent, in a child that was forked from it."""
+        """Mark the client as unusable in a forked child."""
         self._loop.forked()
 
-    # --- use ------------------------------------------------------------------------------------
+    # --- operations -----------------------------------------------------------------------------
 
     @property
     def producer(self) -> AsyncProducer:
-        """Sends. Loop only."""
+        """The producer. Use on the event loop only."""
         assert self._producer is not None
         return self._producer
 
     @property
     def admin(self) -> AsyncAdmin:
-        """Creates and looks at things. Loop only."""
+        """The admin client. Use on the event loop only."""
         assert self._admin is not None
         return self._admin
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs a coroutine on the loop and returns its result."""
+        """Run a coroutine on the loop and return its result."""
         return self._loop.run(work)
 
     def send_and_wait(
         self, message: Message, deliver_at: float | None, *, is_exchange: bool
     ) -> None:
-        """Does what `send` does, from another thread, with as few turns of the loop as it takes."""
+        """Send a message from another thread and block until it is committed.
+
+        This takes fewer loop iterations than running `send`.
+        """
         if is_exchange and message.topic not in self._known:
             self._loop.run(self.ensure_topic(message.topic, is_exchange=True))
         producer = self.producer
@@ -134,15 +137,15 @@ class Link:
         self._loop.run_future(send, producer.flush)
 
     def call_soon(self, callback: Callable[..., object], *args: object) -> None:
-        """Has a function called on the loop."""
+        """Schedule a callback on the loop. Thread-safe."""
         self._loop.call_soon(callback, *args)
 
     def begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Runs a coroutine on the loop and does not wait for it; a failure is logged."""
+        """Run a coroutine in the background and log its failure. Thread-safe."""
         self._loop.call_soon(self.spawn, work, name)
 
     def send_later(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Does the same for a message that matters: waits if too many are under way."""
+        """Run a send in the background, blocking while too many are in flight."""
         self._unconfirmed.take()
 
         async def send() -> None:
@@ -161,19 +164,19 @@ class Link:
             raise
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Does the same on the loop."""
+        """Run a coroutine in the background and log its failure. Call on the event loop."""
         self._tasks.spawn(work, name)
 
     async def send(
         self, message: Message, deliver_at: float | None = None, *, is_exchange: bool = False
     ) -> None:
-        """Sends a message; on return it is committed by a majority."""
+        """Send a message and wait until a majority of replicas has it."""
         if is_exchange:
             await self.ensure_topic(message.topic, is_exchange=True)
         await self.producer.send(message, deliver_at=deliver_at)
 
     async def has_topic(self, topic: str) -> bool:
-        """Whether there is a topic."""
+        """Return whether a topic exists."""
         try:
             await self.admin.queues(topic)
         except RouteNotFoundError:
@@ -181,7 +184,7 @@ class Link:
         return True
 
     async def ensure_topic(self, topic: str, *, is_exchange: bool = False) -> None:
-        """Creates a topic unless there is one."""
+        """Create a topic if it does not exist."""
         if topic in self._known:
             return
         async with self._creating:
@@ -198,7 +201,7 @@ class Link:
         logger.info("topic created topic=%s", topic)
 
     async def prioritize(self, topic: str, priority_max: int) -> None:
-        """Sees to it that a topic tells priorities apart, from 0 to the highest."""
+        """Make `topic` a priority topic that supports the priorities 0 to `priority_max`."""
         name = f"{topic} priorities {priority_max}"
         if name in self._known:
             return
@@ -210,7 +213,7 @@ class Link:
         self._known.add(name)
 
     async def limit_deliveries(self, group: str, count: int) -> None:
-        """Sees to it that what was given to a group so often in vain becomes a dead letter."""
+        """Configure `group` to dead-letter a message after `count` deliveries."""
         name = f"{group} {count}"
         if name in self._known:
             return
@@ -222,34 +225,34 @@ class Link:
         self._known.add(name)
 
     def knows(self, name: str) -> bool:
-        """Whether something is known to exist."""
+        """Return whether a resource is cached as existing."""
         return name in self._known
 
     def note(self, name: str) -> None:
-        """Takes note that something exists."""
+        """Cache that a resource exists."""
         self._known.add(name)
 
     def forget(self, name: str) -> None:
-        """Takes note that a queue is gone, and all that belonged to it."""
+        """Remove a deleted queue, its group and its settings from the cache."""
         self._known = {known for known in self._known if known.partition(" ")[0] != name}
 
 
 class Links:
-    """The links of this process."""
+    """The reference-counted cluster clients of this process."""
 
     def __init__(self) -> None:
-        self._locks: dict[int, threading.Lock] = {}  # by process
+        self._locks: dict[int, threading.Lock] = {}  # by process id
         self._links: dict[Cluster, Link] = {}
         self._pid = os.getpid()
 
     @property
     def _lock(self) -> threading.Lock:
-        """Is made at its first use: gevent may replace locks only after this module is imported."""
+        """The pool's lock, created on first use because gevent may patch locks after import."""
         return self._locks.setdefault(self._pid, threading.Lock())
 
     def take(self, cluster: Cluster) -> Link:
-        """Returns a share in the link to a cluster, which is started if there is none."""
-        if self._pid != os.getpid():  # the parent's stay there, and perhaps a locked lock
+        """Return the client of a cluster, starting it if necessary, and count the reference."""
+        if self._pid != os.getpid():  # after a fork, drop the parent's clients and lock
             self.__init__()  # type: ignore[misc]
         with self._lock:
             link = self._links.get(cluster)
@@ -261,7 +264,7 @@ class Links:
             return link
 
     def give_back(self, link: Link) -> None:
-        """Gives a share back; the last one closes the link."""
+        """Release a reference, and close the client if it was the last."""
         if self._pid != os.getpid():
             return
         with self._lock:
@@ -273,14 +276,14 @@ class Links:
         link.close()
 
     def close(self) -> None:
-        """Closes what nobody has closed, when the interpreter ends."""
+        """Close the remaining clients at interpreter exit."""
         if self._pid != os.getpid():
             return
         for link in list(self._links.values()):
             try:
                 link.close()
             except DLedgerError as error:
-                logger.debug("not closed in order link=%s error=%s", link, error)
+                logger.debug("cluster client not closed cleanly link=%s error=%s", link, error)
 
 
 LINKS: Final = Links()

@@ -1,4 +1,4 @@
-"""`celery -A app waiting`: Celery finds it by its entry point."""
+"""The `celery -A app waiting` command, registered through an entry point."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dledger.celery.transport import Transport
     type=click.IntRange(1, COUNT_MAX),
     default=100,
     help_group="Waiting Options",
-    help="How many to show at most; default 100.",
+    help="Maximum number of tasks to show. Default: 100.",
 )
 @click.option(
     "-j",
@@ -29,16 +29,16 @@ from dledger.celery.transport import Transport
     cls=CeleryOption,
     is_flag=True,
     help_group="Waiting Options",
-    help="Print JSON for programs.",
+    help="Print the result as JSON.",
 )
 @click.pass_context
 @handle_preload_options  # type: ignore[untyped-decorator]
 def waiting(ctx: click.Context, count: int, as_json: bool, **_more: Any) -> None:
-    """Show tasks with an ETA or a countdown that wait in the broker (dledger:// only)."""
+    """List the tasks that wait in the broker for their ETA or countdown (dledger:// only)."""
     with ctx.obj.app.connection_for_read() as connection:
         transport = connection.transport
         if not isinstance(transport, Transport):
-            raise click.UsageError("only a broker at dledger:// keeps tasks until they are due")
+            raise click.UsageError("this command requires a dledger:// broker URL")
         connection.connect()
         work = waiting_tasks(transport.link, transport.names, count)
         tasks, is_whole = transport.link.run(work)

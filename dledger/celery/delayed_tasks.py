@@ -1,4 +1,4 @@
-"""Tasks that wait in the broker for their time: what they are, and how they are taken back."""
+"""Listing and revocation of tasks that wait in the broker for their ETA."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class WaitingTask(NamedTuple):
 
 
 async def waiting_tasks(link: Link, names: Names, count_max: int) -> tuple[list[WaitingTask], bool]:
-    """Returns tasks of an application that wait, the first due first, and whether these are all."""
+    """Return an application's delayed tasks, earliest first, and whether the list is complete."""
     parts = await link.admin.waiting().timers(count_max=COUNT_MAX)
     found = []
     is_whole = not parts.missing
@@ -38,7 +38,7 @@ async def waiting_tasks(link: Link, names: Names, count_max: int) -> tuple[list[
         is_whole = is_whole and timers.is_whole
         for timer in timers.timers:
             queue = names.queue_of(timer.topic)
-            # What else is delayed in the cluster has no task's id as its unique key.
+            # Only Celery tasks have their key, the task id, as their unique key.
             if queue is not None and timer.keys and timer.keys == timer.unique_key:
                 due = datetime.datetime.fromtimestamp(timer.deliver_ms / 1000, datetime.UTC)
                 found.append(WaitingTask(timer.keys, unquote(timer.tags), queue, due))
@@ -47,25 +47,25 @@ async def waiting_tasks(link: Link, names: Names, count_max: int) -> tuple[list[
 
 
 async def recall(link: Link, task_ids: Iterable[str]) -> list[str]:
-    """Takes tasks back that wait for their time; returns which: they will certainly never run."""
+    """Recall delayed tasks and return the ids of those that are now certain not to run."""
     recalled = []
     for task_id in task_ids:
         key = encode_key(task_id)
         parts = await link.admin.waiting().timers(unique_key=key)
         for broker_name, timers in parts.found.items():
-            # One recall takes back all that a topic has of it.
+            # One recall removes all of the task's timers in a topic.
             for topic, deliver_ms in {t.topic: t.deliver_ms for t in timers.timers}.items():
                 handle = RecallHandle(topic, broker_name, deliver_ms, key).encode()
                 try:
                     await link.producer.recall(handle)
                 except TooLateToRecallError:
-                    continue  # it is on its way to a worker, who has heard that it is revoked
+                    continue  # already due; the worker drops it on the revoke command
                 recalled.append(task_id)
     return list(dict.fromkeys(recalled))
 
 
 def revoked_by(payload: Mapping[str, Any]) -> list[str]:
-    """Returns which tasks a control command revokes; none for all other commands."""
+    """Return the task ids of a revoke command, or an empty list for any other command."""
     try:
         command = json.loads(payload["body"])
         if command["method"] != "revoke":
@@ -78,9 +78,9 @@ def revoked_by(payload: Mapping[str, Any]) -> list[str]:
 
 
 def revoke(link: Link, payload: Mapping[str, Any]) -> None:
-    """Sees to it that tasks revoked by a command do not wait in the broker any more.
+    """Remove the delayed tasks that a revoke command names from the broker.
 
-    Workers keep in mind what is revoked, but not across a restart, and some tasks wait for weeks.
+    Workers forget revocations when they restart, and a task can be delayed for weeks.
     """
     task_ids = revoked_by(payload)
     if not task_ids:
@@ -95,10 +95,10 @@ def revoke(link: Link, payload: Mapping[str, Any]) -> None:
 
 
 def _mark_as_revoked(task_id: str) -> None:
-    """Has whoever waits for the result hear of it: no worker will say so."""
+    """Record the revocation in the result backend, since no worker will see the task."""
     from celery import current_app
 
     try:
         current_app.backend.mark_as_revoked(task_id, "revoked")
-    except Exception as error:  # whatever the backend's library raises
+    except Exception as error:  # each backend has its own exceptions
         logger.warning("result not marked as revoked: task=%s error=%r", task_id, error)

@@ -1,7 +1,7 @@
-"""Receives what a worker has asked for, and no more: one feeder for each queue consumed.
+"""The fetch loop of a shared queue, limited by the channel's prefetch credit.
 
-A queue is waited at without taking anything; only when it has messages are as many taken as the
-worker may still have. Queues of one channel share that number, so they take in turn.
+A fetcher long-polls without leasing anything. When messages are available, it leases as many as the
+credit allows. The queues of a channel share the credit and fetch one at a time.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from dledger.message import ReceivedMessage
 logger = logging.getLogger(__name__)
 
 WAIT_S: Final = 20.0
-TAKEN_MAX: Final = 256  # at once
+TAKEN_MAX: Final = 256  # messages per fetch
 _PAUSE_MAX_S: Final = 2.0
 _COMPLAINT_FAILURES: Final = 5
 
 
 class Credit(Protocol):
-    """How many messages a worker may still have, over all queues of a channel."""
+    """The prefetch credit that all queues of a channel share."""
 
     def left(self) -> int:
-        """Returns that number."""
+        """Return the number of messages that may be fetched now."""
         ...
 
 
 class Turns:
-    """Lets the queues of a channel take messages in turn, and wakes them when there is room."""
+    """Serializes the fetches of a channel's queues and wakes them when there is credit."""
 
     def __init__(self, credit: Credit) -> None:
         self.credit = credit
@@ -48,30 +48,28 @@ class Turns:
         self._room = asyncio.Event()
 
     def changed(self) -> None:
-        """Has those look again who wait for room."""
+        """Wake the fetchers that wait for credit."""
         self.is_waiting = False
         self._room.set()
 
     async def wait_room(self) -> None:
-        """Waits until the worker may have another message."""
+        """Wait until there is credit for another message."""
         while self.credit.left() <= 0:
             self._room.clear()
-            self.is_waiting = True  # first: whoever makes room now sees it
+            self.is_waiting = True  # set before the check, to avoid a lost wake-up
             if self.credit.left() <= 0:
                 await self._room.wait()
 
 
 class GroupReader:
-    """Reads a queue that workers share."""
+    """The simple consumer of one shared queue.
+
+    Args:
+        group: The queue's consumer group.
+        bindings: The queue's bindings by topic. An empty list selects the whole topic.
+    """
 
     def __init__(self, link: Link, group: str, bindings: Mapping[str, list[Binding]]) -> None:
-        """Starts nothing.
-
-        Args:
-            link: The way to the cluster.
-            group: The queue's group.
-            bindings: By topic, what the group gets there; none: all.
-        """
         self._bindings = bindings
         subscriptions = {topic: expression_of(found) for topic, found in bindings.items()}
         session = SessionConfig(heartbeat_s=10.0)
@@ -83,20 +81,27 @@ class GroupReader:
         )
 
     async def start(self) -> None:
-        """Joins the group."""
+        """Join the consumer group."""
         await self.consumer.start()
 
     async def close(self) -> None:
-        """Leaves the group."""
+        """Leave the consumer group."""
         await self.consumer.close()
 
     async def take(self, count: int, lease_s: float) -> list[ReceivedMessage]:
-        """Returns at most so many messages, none if there are none now."""
+        """Lease up to `count` messages without waiting."""
         return await self.consumer.receive(min(count, TAKEN_MAX), invisible_s=lease_s, wait_s=0)
 
 
 class Feeder:
-    """Feeds a channel from one queue. Loop only."""
+    """The task that fetches the messages of one queue. Use on the event loop only.
+
+    Args:
+        scheduler: Shared by the queues of the channel.
+        leases: Renews the leases of the fetched messages.
+        deliver: Called with the leases of each fetch.
+        failed: Called with a permanent error, after which the fetcher stops.
+    """
 
     def __init__(
         self,
@@ -108,16 +113,6 @@ class Feeder:
         deliver: Callable[[list[Held]], None],
         failed: Callable[[DLedgerError], None],
     ) -> None:
-        """Starts nothing.
-
-        Args:
-            reader: The queue.
-            turns: Shared by the queues of the channel.
-            holds: Keeps what is received.
-            lease_s: For how long at a time.
-            deliver: Gets messages.
-            failed: Is told of what will not pass by itself; then the feeder ends.
-        """
         self._reader = reader
         self._turns = turns
         self._holds = holds
@@ -127,23 +122,23 @@ class Feeder:
         self._task: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Joins the group."""
+        """Join the consumer group."""
         await self._reader.start()
 
     def begin(self) -> None:
-        """Begins to feed."""
+        """Start fetching."""
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._run(), name="celery-feeder")
 
     async def stop(self) -> None:
-        """Takes nothing more. What is out can still be acknowledged."""
+        """Stop fetching. Leased messages can still be acknowledged."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
 
     async def close(self) -> None:
-        """Leaves the group."""
+        """Stop fetching and leave the consumer group."""
         await self.stop()
         await self._reader.close()
 
@@ -154,32 +149,32 @@ class Feeder:
                 if not await self._feed():
                     await self._reader.consumer.wait_messages(WAIT_S)
                 if failures >= _COMPLAINT_FAILURES:
-                    logger.warning("the broker answers again: %r", self._reader.consumer)
+                    logger.warning("the broker is responding again: %r", self._reader.consumer)
                 failures = 0
             except Exception as error:
-                if not isinstance(error, DLedgerError):  # a fault of ours must not end the worker
-                    logger.exception("tasks not received, trying again")
+                if not isinstance(error, DLedgerError):  # a bug here must not stop the worker
+                    logger.exception("cannot fetch tasks, retrying")
                 elif is_lasting(error):
                     self._failed(error)
                     return
                 failures += 1
                 if failures == _COMPLAINT_FAILURES:
-                    logger.warning("the broker does not answer, tasks have to wait: %s", error)
+                    logger.warning("the broker is not responding, tasks are delayed: %s", error)
                 await asyncio.sleep(backoff_s(failures, 0.05, _PAUSE_MAX_S))
 
     async def _feed(self) -> bool:
-        """Takes what there is room for; returns whether that was something."""
+        """Fetch as many messages as the credit allows; return `False` if the queue was empty."""
         turns = self._turns
         await turns.wait_room()
         async with turns.taking:
             room = turns.credit.left()
             if room <= 0:
-                return True  # another queue was quicker: wait for room again
+                return True  # another queue used the credit: wait again
             taking = asyncio.ensure_future(self._reader.take(room, self._lease_s))
             try:
                 messages = await asyncio.shield(taking)
             except asyncio.CancelledError:
-                # They may be out already: then others shall have them at once.
+                # The messages may already be leased. Requeue them for other workers.
                 with contextlib.suppress(DLedgerError):
                     for message in await taking:
                         held = self._holds.add(self._reader.consumer, message)

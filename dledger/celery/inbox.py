@@ -1,7 +1,7 @@
-"""What has arrived for a connection: put in by the client's thread, taken out by kombu's.
+"""The queue of callbacks from the client's thread to kombu's thread.
 
-Celery's event loop watches a pipe; whoever calls `drain_events` waits at a gate. Both also work
-with green threads.
+Celery's event loop is woken through a pipe, and a caller of `drain_events` through an event. Both
+also work with green threads.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dledger.client.sync.primitives import Gate
 
 
 class Arrivals:
-    """A line of calls to be made on kombu's thread. One that returns `False` had nothing to do."""
+    """The callbacks to run on kombu's thread. A callback returns `False` if it had no work."""
 
     def __init__(self) -> None:
         self._calls: deque[Callable[[], object]] = deque()
@@ -27,22 +27,22 @@ class Arrivals:
         return len(self._calls)
 
     def put(self, call: Callable[[], object]) -> None:
-        """Adds a call. Any thread."""
+        """Queue a callback. Thread-safe."""
         self._calls.append(call)
         self.wake()
 
     def wake(self) -> None:
-        """Has whoever waits look again. Any thread."""
+        """Wake kombu's thread. Thread-safe."""
         with contextlib.suppress(IndexError):
             self._gates.popleft().open()
         if self._pipe is not None:
-            with contextlib.suppress(OSError):  # full: it is awake; closed: nobody waits
+            with contextlib.suppress(OSError):  # full: a wake-up is pending; closed: no reader
                 os.write(self._pipe[1], b"\0")
 
     def make_calls(self) -> int:
-        """Makes the calls that are there now; returns how many had something to do.
+        """Run the queued callbacks and return how many had work to do.
 
-        If one raises, the others stay.
+        If a callback raises, the remaining ones stay queued.
         """
         made = 0
         try:
@@ -58,7 +58,7 @@ class Arrivals:
         return made
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Waits until there is a call to make; `False` after the timeout."""
+        """Block until a callback is queued; return `False` on timeout."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while not self._calls:
             left_s = None if deadline is None else deadline - time.monotonic()
@@ -70,12 +70,12 @@ class Arrivals:
                 if not self._calls:
                     gate.wait(left_s)
             finally:
-                with contextlib.suppress(ValueError):  # it has been opened
+                with contextlib.suppress(ValueError):  # already removed by `wake`
                     self._gates.remove(gate)
         return True
 
     def descriptor(self) -> int:
-        """Returns what can be read whenever there are calls to make; `hear` says that it was."""
+        """Return a file descriptor that becomes readable when a callback is queued."""
         if self._pipe is None:
             self._pipe = os.pipe()
             for end in self._pipe:
@@ -85,14 +85,14 @@ class Arrivals:
         return self._pipe[0]
 
     def hear(self) -> None:
-        """Reads what has woken us."""
+        """Read all pending wake-ups from the pipe."""
         if self._pipe is not None:
             with contextlib.suppress(BlockingIOError):
                 while len(os.read(self._pipe[0], 4096)) == 4096:
                     pass
 
     def close(self) -> None:
-        """Lets go of the pipe."""
+        """Close the pipe."""
         pipe, self._pipe = self._pipe, None
         for end in pipe or ():
             os.close(end)

@@ -1,12 +1,11 @@
-"""Queues that belong to one process, whichever of its connections declares them or reads them.
+"""Queues that are private to one process: worker control queues, replies and events.
 
-One that nobody reads costs next to nothing: the offsets from which on it counts. Celery makes one
-for each thread that sends tasks, in case it should ask for a result.
+A mailbox has no topic or consumer group of its own, so it leaves nothing to clean up. Its process
+tails the topics of the bound exchanges, starting at the time of the binding. All connections of the
+process share the mailbox.
 
-Reads for queues that belong to one process: worker mailboxes, replies, events.
-
-Such a queue has neither topic nor group. Its process reads along what is published to the exchanges
-it is bound to, from the moment of the binding on. So nothing is left to be cleaned up.
+A mailbox without a consumer stores only its start offsets. That matters because Celery declares one
+for each thread that sends tasks, in case the thread requests a result.
 """
 
 from __future__ import annotations
@@ -33,21 +32,24 @@ from dledger.remoting.bodies import SubscriptionData
 
 logger = logging.getLogger(__name__)
 
-GROUP: Final = "celery%readers"  # of all of them; it never commits anything
+GROUP: Final = "celery%readers"  # shared by all mailboxes; never commits offsets
 _WAIT_S: Final = 20.0
 _PAUSE_MAX_S: Final = 2.0
 _LOOK_S: Final = 0.05
 
 
 class _Reader(AsyncPullConsumer):
-    """Names no subscriptions: brokers would warn that the members of `GROUP` disagree."""
+    """A pull consumer that announces no subscriptions.
+
+    Otherwise brokers would warn that the members of `GROUP` have inconsistent subscriptions.
+    """
 
     def _announced(self, topics: list[str]) -> list[SubscriptionData]:
         return []
 
 
 class Place:
-    """A topic that a queue reads along: what it wants there, and how far it has come."""
+    """A mailbox's bindings and read positions in one topic."""
 
     __slots__ = ("bindings", "positions")
 
@@ -57,13 +59,20 @@ class Place:
 
 
 async def place_now(link: Link, topic: str) -> Place:
-    """Returns a place where only what comes from now on counts."""
+    """Return a cursor at the current end of a topic, creating the topic if necessary."""
     await link.ensure_topic(topic, is_exchange=True)
     return Place({found.queue: found.offset_max for found in await link.admin.bounds(topic)})
 
 
 class Tail:
-    """Reads along. Loop only."""
+    """The pull tasks of one mailbox. Use on the event loop only.
+
+    Args:
+        cursors: The cursors by topic. Their positions advance as messages are read.
+        deliver: Called with each message and the bindings of its topic.
+        failed: Called with a permanent error.
+        is_full: Returns whether pulling should pause because the consumer is behind.
+    """
 
     def __init__(
         self,
@@ -74,15 +83,6 @@ class Tail:
         failed: Callable[[DLedgerError], None],
         is_full: Callable[[], bool],
     ) -> None:
-        """Starts nothing.
-
-        Args:
-            link: The way to the cluster.
-            places: Where, by topic; their positions follow.
-            deliver: Gets each message with the bindings of which one may want it.
-            failed: Is told of what will not pass by itself.
-            is_full: Whether more is delivered than is taken.
-        """
         self._places = places
         self._deliver = deliver
         self._failed = failed
@@ -91,35 +91,35 @@ class Tail:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Begins to read."""
+        """Start pulling all topics."""
         await self._puller.start()
         for topic in self._places:
             self.add(topic)
 
     async def read_once(self) -> None:
-        """Delivers what is there already; instead of `start`."""
+        """Deliver the messages that are available now. Use this instead of `start`."""
         await self._puller.start()
-        for place in self._places.values():
-            for queue, position in list(place.positions.items()):
+        for cursor in self._places.values():
+            for queue, position in list(cursor.positions.items()):
                 self._puller.seek(queue, position)
-                await self._take(queue, place, 0)
+                await self._take(queue, cursor, 0)
 
     def add(self, topic: str) -> None:
-        """Reads a topic, too."""
+        """Start pulling another topic."""
         loop = asyncio.get_running_loop()
-        place = self._places[topic]
-        for queue, position in place.positions.items():
+        cursor = self._places[topic]
+        for queue, position in cursor.positions.items():
             self._puller.seek(queue, position)
             name = f"celery-tail {queue.topic}/{queue.queue_id}"
-            self._tasks.append(loop.create_task(self._run(queue, place), name=name))
+            self._tasks.append(loop.create_task(self._run(queue, cursor), name=name))
 
     def ask_again(self, topic: str) -> None:
-        """Has pulls under way end: more is wanted than they ask for."""
+        """Restart a topic's pulls in flight, after a new binding has widened the filter."""
         for queue, position in self._places[topic].positions.items():
             self._puller.seek(queue, position)
 
     async def close(self) -> None:
-        """Ends it. The positions say where to go on."""
+        """Stop pulling. The cursors keep their positions."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
@@ -127,32 +127,32 @@ class Tail:
             await asyncio.wait(tasks)
         await self._puller.close()
 
-    async def _run(self, queue: MessageQueue, place: Place) -> None:
+    async def _run(self, queue: MessageQueue, cursor: Place) -> None:
         failures = 0
         while True:
             try:
-                await self._take(queue, place, _WAIT_S)
+                await self._take(queue, cursor, _WAIT_S)
                 failures = 0
-            except OffsetOutOfRangeError:  # it has slept for days
+            except OffsetOutOfRangeError:  # the position has expired from the log
                 await self._puller.seek_to_end(queue)
                 continue
             except Exception as error:
-                if not isinstance(error, DLedgerError):  # a fault of ours must not end the worker
-                    logger.exception("messages not read, trying again: queue=%s", queue)
+                if not isinstance(error, DLedgerError):  # a bug here must not stop the worker
+                    logger.exception("cannot read messages, retrying: queue=%s", queue)
                 elif is_lasting(error):
                     self._failed(error)
                     return
                 failures += 1
-                logger.debug("not read queue=%s error=%s", queue, error)
+                logger.debug("pull failed queue=%s error=%s", queue, error)
                 await asyncio.sleep(backoff_s(failures, _LOOK_S, _PAUSE_MAX_S))
             while self._is_full():  # noqa: ASYNC110 - another thread takes them
                 await asyncio.sleep(_LOOK_S)
 
-    async def _take(self, queue: MessageQueue, place: Place, wait_s: float) -> None:
-        expression = expression_of(place.bindings)
+    async def _take(self, queue: MessageQueue, cursor: Place, wait_s: float) -> None:
+        expression = expression_of(cursor.bindings)
         for message in await self._puller.pull(queue, timeout_s=wait_s, expression=expression):
-            self._deliver(message, place.bindings)
-        place.positions[queue] = await self._puller.position(queue)
+            self._deliver(message, cursor.bindings)
+        cursor.positions[queue] = await self._puller.position(queue)
 
 
 IDLE_MAX_S: Final = 3600.0
@@ -161,7 +161,7 @@ _WAITING_MAX: Final = 10_000
 
 
 class Mailbox:
-    """One such queue: what has arrived, and who wants it."""
+    """A process-private queue: its buffered messages and its consumer."""
 
     def __init__(self, link: Link, idle_max_s: float) -> None:
         self.idle_max_s = idle_max_s
@@ -179,30 +179,30 @@ class Mailbox:
 
     @property
     def is_read(self) -> bool:
-        """Whether somebody reads it."""
+        """Whether the mailbox has a consumer."""
         return self._reader is not None
 
     @property
     def is_idle(self) -> bool:
-        """Whether nobody has read it for so long that nobody will."""
+        """Whether the mailbox has had no consumer for longer than `idle_max_s`."""
         return not self.is_read and time.monotonic() > self.idle_since_s + self.idle_max_s
 
     def bind(self, binding: Binding) -> None:
-        """Gets what is published from now on."""
+        """Receive the messages that match `binding` from now on."""
         self._link.run(self._bind(binding))
 
     async def _bind(self, binding: Binding) -> None:
         topic = binding.place.topic
         async with self._binding:
-            place = self._places.get(topic)
-            if place is None:
-                place = await place_now(self._link, topic)
-                place.bindings.append(binding)
-                self._places[topic] = place
+            cursor = self._places.get(topic)
+            if cursor is None:
+                cursor = await place_now(self._link, topic)
+                cursor.bindings.append(binding)
+                self._places[topic] = cursor
                 if self._tail is not None:
                     self._tail.add(topic)
-            elif binding not in place.bindings:
-                place.bindings.append(binding)
+            elif binding not in cursor.bindings:
+                cursor.bindings.append(binding)
                 if self._tail is not None:
                     self._tail.ask_again(topic)
 
@@ -212,7 +212,7 @@ class Mailbox:
         arrivals: Arrivals,
         failed: Callable[[DLedgerError], None],
     ) -> None:
-        """Has what arrives handed to a reader, by the connection of these arrivals."""
+        """Deliver messages to `reader` on the thread that runs `arrivals`."""
         self._arrivals, self._reader = arrivals, reader
         for _ in range(len(self._payloads)):
             arrivals.put(self._hand_over)
@@ -233,7 +233,7 @@ class Mailbox:
         )
 
     def cancel(self) -> None:
-        """Keeps what arrives for the next reader."""
+        """Detach the consumer. The next one continues with the undelivered messages."""
         self._reader = self._arrivals = None
         self.idle_since_s = time.monotonic()
         self._link.run(self._close())
@@ -244,7 +244,7 @@ class Mailbox:
             await tail.close()
 
     def get(self) -> dict[str, Any] | None:
-        """Returns the next one, if there is one."""
+        """Return the next message, or `None` if there is none."""
         if not self._payloads and self._tail is None:
             self._link.run(self._read_once())
         with contextlib.suppress(IndexError):
@@ -259,14 +259,14 @@ class Mailbox:
             await tail.close()
 
     def put_back(self, payload: dict[str, Any]) -> None:
-        """Has a payload come again, first."""
+        """Requeue a message at the front and mark it as redelivered."""
         payload["properties"]["delivery_info"]["redelivered"] = True
         self._payloads.appendleft(payload)
         if self._arrivals is not None:
             self._arrivals.put(self._hand_over)
 
     def purge(self) -> int:
-        """Drops what has arrived; returns how much."""
+        """Discard the buffered messages and return their number."""
         count = len(self._payloads)
         self._payloads.clear()
         return count
@@ -290,7 +290,7 @@ class Mailbox:
 
 
 def open_mailbox(link: Link, name: str, idle_max_s: float | None) -> Mailbox:
-    """Returns the one of this name, which is made if need be; those that nobody will read go."""
+    """Return the named mailbox. Creating a new one first evicts those that are idle."""
     mailboxes = link.mailboxes
     found = mailboxes.get(name)
     if found is None:

@@ -1,11 +1,13 @@
-"""Where AMQP's queues and exchanges lie in the broker. Pure.
+"""The mapping of AMQP queues and exchanges to topics, tags and consumer groups. No I/O.
 
-A queue is a topic and a consumer group of the same name. What is published to an exchange lies once
-in a topic of the exchange, and each bound queue reads it there: so whoever publishes needs to know
-no bindings. Two short cuts save topics: a direct exchange that is called like its routing key is
-that queue's own topic, and queues that belong to one process share one topic for all.
+A queue is a topic and a consumer group of the same name. A message published to an exchange is
+stored once, in the exchange's topic, and every bound queue reads it from there. Publishers
+therefore need not know the bindings.
 
-Every process gets the same places from the same names; nothing is looked up.
+Two special cases save topics. A direct exchange that has the same name as the routing key maps to
+that queue's own topic, and all reply queues share one topic.
+
+The mapping depends only on the names, so every process computes the same result.
 """
 
 from __future__ import annotations
@@ -29,9 +31,11 @@ _HASH_BYTES: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where messages lie: a topic, and there those with a tag; empty: all.
+    """The topic and tag under which messages are stored.
 
-    `is_shared`: the topic is no queue's own.
+    Attributes:
+        tag: The tag of the messages. In a binding, an empty tag matches all.
+        is_shared: Whether the topic belongs to an exchange or to the replies, not to one queue.
     """
 
     topic: str
@@ -41,9 +45,11 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """What a queue gets of an exchange: where that lies, and with which routing keys.
+    """The binding of a queue to an exchange.
 
-    `kind` is the exchange's type; `exchange` is empty for what is sent to the queue by name.
+    Attributes:
+        kind: The exchange type.
+        exchange: The exchange name; empty for messages addressed to the queue by name.
     """
 
     place: Place
@@ -52,24 +58,24 @@ class Binding:
     exchange: str = ""
 
     def wants(self, exchange: str, routing_key: str) -> bool:
-        """Whether a message that was published so is for the queue."""
+        """Return whether the binding matches a message with this exchange and routing key."""
         if self.kind == "fanout":
             return True
         if self.kind == "topic":
             return _pattern(self.routing_key).fullmatch(f".{routing_key}") is not None
-        # In another queue's topic also lies what was sent to that queue by name.
+        # Another queue's topic also contains the messages addressed to that queue by name.
         return self.routing_key == routing_key and self.exchange in ("", exchange)
 
 
 def expression_of(bindings: Iterable[Binding]) -> str:
-    """Returns for which tags to ask the broker; `wants` leaves out what is too much."""
+    """Return a tag expression that covers `bindings`; `Binding.wants` filters exactly."""
     tags = dict.fromkeys(binding.place.tag for binding in bindings)
     return "*" if not tags or "" in tags else " || ".join(tags)
 
 
 @functools.lru_cache(maxsize=1024)
 def encode(name: str) -> str:
-    """Returns a name with only the characters that topics may have; no two names become one."""
+    """Percent-encode the characters that topic names cannot contain. The result is unique."""
     return "".join(
         char if _PLAIN.match(char) else "".join(f"%{byte:02X}" for byte in char.encode())
         for char in name
@@ -77,40 +83,40 @@ def encode(name: str) -> str:
 
 
 def is_for_replies(queue: str) -> bool:
-    """Whether a queue is named as those are to which answers are sent: by a UUID alone."""
+    """Return whether a queue has the name of a reply queue: a UUID, or `amq.gen-` and a UUID."""
     return _REPLIES.fullmatch(queue) is not None
 
 
 def is_lonely(queue: str) -> bool:
-    """Whether a queue belongs to one process, by its name: worker mailboxes, replies, events."""
+    """Return whether a queue has the name of a control, reply or event queue of one process."""
     return _LONELY.fullmatch(queue) is not None
 
 
 class Names:
-    """The names of one application: with its virtual host and prefix."""
+    """The name mapping of one application, with its virtual host and prefix."""
 
     def __init__(self, virtual_host: str = "", prefix: str = "") -> None:
         host = virtual_host.strip("/")
-        # Redis counts its databases; who comes from there leaves the 0 in the URL.
+        # Treat "0" as no virtual host: URLs migrated from Redis keep the database number.
         self._prefix = ("" if host in ("", "0") else f"{encode(host)}|") + encode(prefix)
 
     def queue(self, queue: str) -> str:
-        """Returns the topic and the group of a queue."""
+        """Return the name of a queue's topic and consumer group."""
         return self._name(encode(queue))
 
     def queue_of(self, topic: str) -> str | None:
-        """Returns which queue a topic is; None: it is none of this application's."""
+        """Return the queue name for a topic, or `None` if it is not one of this application's."""
         name = topic.removeprefix(self._prefix)
         if not topic.startswith(self._prefix) or "|" in name:
             return None
         return unquote(name)
 
     def exchange(self, exchange: str) -> str:
-        """Returns the topic of an exchange."""
+        """Return the topic of an exchange."""
         return self._name(f"{encode(exchange)}%exchange")
 
     def sent_to(self, exchange: str, kind: str, routing_key: str) -> Place:
-        """Returns where a message goes that is published so; `kind`: the exchange's type."""
+        """Return the destination of a published message. `kind` is the exchange type."""
         if not exchange or (kind == "direct" and exchange == routing_key):
             if is_for_replies(routing_key):
                 return Place(self._name("celery%replies"), encode(routing_key), is_shared=True)
@@ -120,7 +126,7 @@ class Names:
         return Place(self.exchange(exchange), _tag(routing_key), is_shared=True)
 
     def bound(self, queue: str, exchange: str, kind: str, routing_key: str) -> Binding | None:
-        """Returns what a binding gives a queue; None: nothing but what it gets anyway."""
+        """Return the binding, or `None` if it adds nothing to the queue's default binding."""
         if kind == "topic":
             has_wildcards = not {"*", "#"}.isdisjoint(routing_key.split("."))
             tag = "" if has_wildcards else _tag(routing_key)
@@ -132,7 +138,7 @@ class Names:
         return Binding(place, kind, routing_key, exchange)
 
     def own(self, queue: str) -> Binding:
-        """Returns what a queue gets without a binding: what is sent to it by name."""
+        """Return a queue's default binding, for messages addressed to it by name."""
         return Binding(self.sent_to("", "direct", queue), "direct", queue)
 
     def _name(self, encoded: str) -> str:
@@ -149,10 +155,10 @@ def _tag(routing_key: str) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def _pattern(text: str) -> re.Pattern[str]:
-    """Returns the expression of a binding key: `*` is one word, `#` any number of them."""
+    """Compile a binding key, in which `*` matches one word and `#` any number of words."""
     words = text.split(".")
     parts = [r"[^.]+" if word == "*" else re.escape(word) for word in words]
-    # Each word brings its dot along, so that none is left over where a # stands for nothing.
+    # Each word includes its leading dot, so that none is left when `#` matches no word.
     found = "".join(
         r"(\.[^.]+)*" if word == "#" else rf"\.{part}"
         for word, part in zip(words, parts, strict=True)

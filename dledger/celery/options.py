@@ -1,7 +1,7 @@
-"""What a URL and `broker_transport_options` say. Pure.
+"""Parsing of the broker URL, `broker_transport_options` and `broker_use_ssl`. No I/O.
 
-The names are those of kombu's other transports. What only means something to those is ignored, so
-that an application can change its URL and nothing else.
+Options have the names that kombu's other transports use. Options specific to those transports are
+ignored, so that an application can switch by changing only its URL.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LEASE_MIN_S, LEASE_MAX_S = 3.0, 60.0
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Where a cluster is, and as whom; connections to equal ones are shared."""
+    """The addresses and credentials of a cluster. Connections with equal values share a client."""
 
     nameservers: tuple[str, ...]
     access_key: str | None = None
@@ -33,16 +33,17 @@ class Cluster:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Options:
-    """`broker_transport_options`.
+    """The parsed `broker_transport_options`.
 
     Attributes:
-        queue_name_prefix: Before the name of every topic. `global_keyprefix` is another name.
-        lease_s: `visibility_timeout`: how long after the last sign of life of a worker others get
-            its tasks. A worker that lives keeps them however long they take: so it need not be
-            longer than any task, and what is above 60 s counts as 60.
-        delivery_limit: How often a task may be given out before it is a dead letter; None: as the
-            group says, 17 by default.
-        is_confirmed: `confirm_publish`: whether who publishes waits until a majority has it.
+        queue_name_prefix: A prefix for every topic name. `global_keyprefix` is an alias.
+        lease_s: The option `visibility_timeout`: the seconds after which the tasks of a dead worker
+            are redelivered. A live worker renews its leases, so this need not cover a task's
+            duration. The minimum is 3, and values above 60 are treated as 60.
+        delivery_limit: The number of deliveries after which a task is dead-lettered. `None` uses
+            the consumer group's setting, which allows 17 by default.
+        is_confirmed: The option `confirm_publish`: whether publishing waits until a majority of
+            replicas has the message.
     """
 
     queue_name_prefix: str = ""
@@ -52,20 +53,22 @@ class Options:
 
 
 def read_options(given: Mapping[str, Any]) -> Options:
-    """Returns the options that mean something here.
+    """Parse the transport options, ignoring unknown ones.
 
     Raises:
-        ConfigError: A value makes no sense.
+        ConfigError: A value is invalid.
     """
     prefix = given.get("queue_name_prefix") or given.get("global_keyprefix") or ""
     if not isinstance(prefix, str):
-        raise ConfigError("queue_name_prefix", prefix, "must be text")
+        raise ConfigError("queue_name_prefix", prefix, "must be a string")
     lease_s = _number(given, "visibility_timeout", LEASE_S)
     if lease_s < LEASE_MIN_S:
-        raise ConfigError("visibility_timeout", lease_s, f"must be {LEASE_MIN_S:g} s or more")
+        raise ConfigError(
+            "visibility_timeout", lease_s, (f"must be at least {LEASE_MIN_S:g} seconds")
+        )
     limit = given.get("delivery_limit")
     if limit is not None and (not isinstance(limit, int) or limit < 1):
-        raise ConfigError("delivery_limit", limit, "must be a number, 1 or more")
+        raise ConfigError("delivery_limit", limit, "must be an integer of at least 1")
     confirm = given.get("confirm_publish")
     return Options(
         queue_name_prefix=prefix,
@@ -76,7 +79,7 @@ def read_options(given: Mapping[str, Any]) -> Options:
 
 
 def nameservers(hosts: Sequence[tuple[str | None, int | None]]) -> tuple[str, ...]:
-    """Returns addresses, each once, of (host, port) as URLs name them."""
+    """Format (host, port) pairs from URLs as unique addresses, filling in the defaults."""
     texts = []
     for host, port in hosts:
         name = host or "localhost"
@@ -85,14 +88,14 @@ def nameservers(hosts: Sequence[tuple[str | None, int | None]]) -> tuple[str, ..
 
 
 def read_tls(given: object) -> TlsConfig | None:
-    """Returns how to speak TLS, of what Celery's `broker_use_ssl` says.
+    """Convert Celery's `broker_use_ssl` to a `TlsConfig`, or to `None` for plain text.
 
     Args:
-        given: `True`, or a mapping with `ca_certs`, `certfile`, `keyfile` and `cert_reqs`, with or
-            without the `ssl_` before them that Redis wants.
+        given: `True`, or a mapping with `ca_certs`, `certfile`, `keyfile` and `cert_reqs`. The keys
+            may have the `ssl_` prefix that the Redis transport uses.
 
     Raises:
-        ConfigError: An entry is not known, or contradicts another.
+        ConfigError: A key is unknown, or the values contradict each other.
     """
     if not given:
         return None
@@ -104,10 +107,10 @@ def read_tls(given: object) -> TlsConfig | None:
         short = str(name).removeprefix("ssl_")
         if short in known:
             settings[known[short]] = value
-        elif short == "cert_reqs":  # ssl.CERT_NONE, its name, or that as a URL has it
+        elif short == "cert_reqs":  # ssl.CERT_NONE, its name, or "none" from a URL
             settings["verify"] = str(value).lower().rpartition("_")[2] not in ("none", "0")
         elif short not in ("check_hostname", "server_hostname", "ssl_version", "version"):
-            rule = "known are ca_certs, certfile, keyfile and cert_reqs"
+            rule = "unknown key: expected ca_certs, certfile, keyfile or cert_reqs"
             raise ConfigError(f"broker_use_ssl[{name}]", value, rule)
     return TlsConfig(**settings)
 

@@ -1,7 +1,7 @@
-"""kombu's messages and ours. Pure.
+"""Conversion between kombu payloads and dledger messages. No I/O.
 
-A body holds one line of JSON, which is all that kombu says of a message, and then the body itself,
-byte for byte: to be read by people and by other programs.
+A message body consists of kombu's envelope as one line of JSON, followed by the unmodified task
+body. People and other programs can therefore read it.
 """
 
 from __future__ import annotations
@@ -19,25 +19,21 @@ from dledger.celery.naming import Place, encode
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 
-# A task that is due later than brokers let a message wait is sent again on the way. Less than the
-# 45 days that they allow by default: their clock may be another.
+# A task that is due later than this is sent again when the delay ends. The value is below the
+# brokers' default limit of 45 days, to allow for clock skew.
 WAIT_MAX_S: Final = 44 * 86_400.0
 EARLY_S: Final = 60.0
 PRIORITY_MAX: Final = 255  # as in RabbitMQ
 _TAG_MAX: Final = 200
-_encode: Final = JSONEncoder().encode  # as `kombu.utils.json.dumps`, which makes one each time
-_MARK: Final = b'"__type__"'  # stands in what only kombu can read: times and the like
+_encode: Final = JSONEncoder().encode  # `kombu.utils.json.dumps` creates an encoder per call
+_MARK: Final = b'"__type__"'  # marks kombu's custom types, such as datetimes
 
 
 def to_message(payload: Mapping[str, Any], place: Place) -> tuple[Message, float | None]:
-    """Returns a message to be sent, and the time of its delivery if that is later.
-
-    Args:
-        payload: As kombu's virtual channels make it.
-        place: Where it goes.
+    """Convert a kombu payload to a message and its delivery time, which is `None` if due now.
 
     Raises:
-        MessageRejectedError: The time at which a task is due makes no sense.
+        MessageRejectedError: The task's ETA is invalid.
     """
     body = payload["body"]
     if isinstance(body, str):
@@ -53,17 +49,17 @@ def to_message(payload: Mapping[str, Any], place: Place) -> tuple[Message, float
         keys=(encode_key(task_id),) if task_id else (),
     )
     priority = payload["properties"].get("priority")
-    if isinstance(priority, int) and priority > 0:  # 0 is what messages have without it
+    if isinstance(priority, int) and priority > 0:  # 0 is the default
         message.properties[Property.PRIORITY] = str(min(priority, PRIORITY_MAX))
     if due_s is None or due_s <= time.time():
         return message, None
-    if task_id:  # by which it can be recalled
+    if task_id:  # a recall finds the task by its unique key
         message.properties[Property.UNIQUE_KEY] = encode_key(task_id)
     return message, min(due_s, time.time() + WAIT_MAX_S)
 
 
 def to_payload(message: ReceivedMessage) -> dict[str, Any]:
-    """Returns what kombu's virtual channels understand.
+    """Convert a received message to a payload for kombu's virtual channel.
 
     Raises:
         ValueError: The message is malformed; kombu or the functions below would fail on it.
@@ -94,16 +90,16 @@ def to_payload(message: ReceivedMessage) -> dict[str, Any]:
 
 
 def is_early(payload: Mapping[str, Any]) -> bool:
-    """Whether a task has come long before it is due; a little may be the clocks."""
+    """Return whether a task's ETA is further in the future than clock skew can explain."""
     try:
         due_s = due(payload.get("headers") or {})
-    except MessageRejectedError:  # workers have words for that
+    except MessageRejectedError:  # the worker reports an invalid ETA itself
         return False
     return due_s is not None and due_s > time.time() + EARLY_S
 
 
 def has_expired(payload: Mapping[str, Any], message: ReceivedMessage) -> bool:
-    """Whether a message was to be received earlier: its property `expiration`, in ms."""
+    """Return whether a message is older than its `expiration` property, in milliseconds."""
     expiration = payload["properties"].get("expiration")
     if not expiration:
         return False
@@ -111,10 +107,10 @@ def has_expired(payload: Mapping[str, Any], message: ReceivedMessage) -> bool:
 
 
 def due(headers: Mapping[str, Any]) -> float | None:
-    """Returns when a task is to run, in seconds since the epoch; None: at once.
+    """Return a task's ETA in seconds since the epoch, or `None` if it has none.
 
     Raises:
-        MessageRejectedError: It does not say so in ISO's way.
+        MessageRejectedError: The ETA is not an ISO 8601 time.
     """
     eta = headers.get("eta")
     if not eta:
@@ -122,14 +118,14 @@ def due(headers: Mapping[str, Any]) -> float | None:
     try:
         when = eta if isinstance(eta, datetime.datetime) else datetime.datetime.fromisoformat(eta)
     except (TypeError, ValueError):
-        raise MessageRejectedError(f"the task's eta {eta!r} is no time") from None
-    if when.tzinfo is None:  # as workers read it
+        raise MessageRejectedError(f"invalid task eta {eta!r}: expected an ISO 8601 time") from None
+    if when.tzinfo is None:  # workers assume UTC too
         when = when.replace(tzinfo=datetime.UTC)
     return when.timestamp()
 
 
 def encode_key(task_id: str) -> str:
-    """Returns a task's id as a key: without blanks, which part keys."""
+    """Convert a task id to a message key by removing whitespace, which separates keys."""
     return "".join(task_id.split())[:255]
 
 
@@ -138,6 +134,6 @@ def _text(value: object) -> str:
 
 
 def published(payload: Mapping[str, Any]) -> tuple[str, str]:
-    """Returns to which exchange a payload was published, and with which routing key."""
+    """Return the exchange and routing key with which a payload was published."""
     info = payload["properties"].get("delivery_info", {})
     return _text(info.get("exchange")), _text(info.get("routing_key"))

@@ -1,14 +1,11 @@
-"""What a channel has taken from its queues, and may still take; its queues share this.
+"""The prefetch buffer that the queues of a channel share.
 
-Messages wait in a line between the client's thread, which fills it, and kombu's, which hands them
-over as soon as the worker may have another one. What both would tell each other for each message is
-said once for many.
+The client's thread fills the buffer, and kombu's thread delivers from it whenever the worker's
+prefetch count allows. Wake-ups between the two threads are coalesced.
 
-How far to read ahead of a worker. Pure.
-
-Taking one message from the brokers costs them as much as taking many. Therefore a worker whose
-tasks take milliseconds gets more at once than it may have, by as much as it does in a moment. One
-whose tasks take long gets nothing ahead: others may be idle.
+Fetching one message costs the broker about as much as fetching many. For a worker with short tasks,
+the buffer therefore reads ahead of the prefetch count, by about `AHEAD_S` of work. It does not read
+ahead for a worker with long tasks, since other workers may be idle.
 """
 
 from __future__ import annotations
@@ -27,21 +24,20 @@ from dledger.client.consumer.lease_renewal import Ending, Held, Holds
 from dledger.errors import ClientClosedError, DLedgerError
 
 AHEAD_MAX: Final = 128
-AHEAD_S: Final = 0.25  # so much work is read ahead
-_WINDOW_S: Final = 0.2  # over which the pace is measured: more than it takes to fill an idle pool
+AHEAD_S: Final = 0.25  # seconds of work to read ahead
+_WINDOW_S: Final = 0.2  # for measuring the rate; longer than filling an idle pool takes
 
 
 class Pace:
-    """What a worker has done of late."""
+    """The read-ahead size, derived from the worker's recent completion rate. No I/O."""
 
     def __init__(self) -> None:
-        """Knows of nothing."""
         self.ahead = 0  # messages
         self._since_s = 0.0
         self._done = 0
 
     def look(self, now_s: float, done: int) -> int:
-        """Returns how many messages to read ahead; `done`: how many are done by now, ever."""
+        """Return the number of messages to read ahead, given the total completed so far."""
         elapsed_s = now_s - self._since_s
         if elapsed_s >= _WINDOW_S:
             rate = (done - self._done) / elapsed_s
@@ -50,30 +46,30 @@ class Pace:
         return self.ahead
 
     def restart(self, now_s: float, done: int) -> None:
-        """Reads nothing ahead until it is clear how quickly the worker goes on."""
+        """Stop reading ahead until a new rate has been measured."""
         self.ahead, self._since_s, self._done = 0, now_s, done
 
 
-# How many messages wait here at most, where the worker sets no limit.
+# The buffer size if the worker sets no prefetch count.
 UNLIMITED: Final = 128
-# After a first acknowledgement the next ones are gathered for so long.
+# The minimum interval between batches of acknowledgements.
 GATHER_S: Final = 0.02
-# What was read ahead goes back if the worker takes nothing for so long; a message that has come
-# again so often stays, since each time counts as a delivery.
+# Read-ahead messages are requeued if the worker takes none for `STALL_TIMEOUT_S`. A message with
+# `REQUEUES_MAX` redeliveries stays, since each one counts towards its delivery limit.
 PATIENCE_S: Final = 1.0
 RETURNS_MAX: Final = 3
 
 
 class Recipient(Protocol):
-    """Gets messages on kombu's thread; a queue is one."""
+    """A receiver of messages on kombu's thread, such as a `SharedQueue`."""
 
     def hand_over(self, payload: dict[str, Any], held: Held) -> None:
-        """Takes one."""
+        """Deliver one message."""
         ...
 
 
 class Arrived(NamedTuple):
-    """A message that waits in the line."""
+    """A message in the prefetch buffer."""
 
     recipient: Recipient
     payload: dict[str, Any]
@@ -81,7 +77,14 @@ class Arrived(NamedTuple):
 
 
 class Supply:
-    """The line of one channel."""
+    """The prefetch buffer and pending acknowledgements of one channel.
+
+    Args:
+        inbox: Runs callbacks on kombu's thread.
+        allowed: Returns how many more messages the worker accepts, or `None` for no limit.
+        failed: Called on the event loop with a permanent error.
+        now: A thread-safe monotonic clock, in seconds.
+    """
 
     def __init__(
         self,
@@ -93,16 +96,6 @@ class Supply:
         failed: Callable[[DLedgerError], None],
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Begins with nothing.
-
-        Args:
-            link: The way to the cluster.
-            arrivals: Where kombu's thread is called.
-            lease_s: For how long messages are out at a time.
-            allowed: Returns how many more the worker may have; None: no limit.
-            failed: Is told on the loop of what will not pass by itself.
-            now: The time in seconds, as any thread sees it.
-        """
         self.link = link
         self.lease_s = lease_s
         self.failed = failed
@@ -113,24 +106,24 @@ class Supply:
         self._now = now
         self._numbers = itertools.count(1)
         self._line: deque[Arrived] = deque()
-        self._is_called = False  # kombu's thread looks at the line, or will
+        self._is_called = False  # delivery is scheduled or running on kombu's thread
         self._handed = 0
         self._pace = Pace()
-        self.reads_ahead = True  # not where going back a few times makes a dead letter
+        self.reads_ahead = True  # off if a few requeues would dead-letter a task
         self._done = 0
         self._endings: deque[tuple[Held, Ending]] = deque()
-        self._is_telling = False  # the client's thread looks at the endings, or will
+        self._is_telling = False  # a flush is scheduled on the event loop
         self._told_s = 0.0
         self._watching: asyncio.Task[None] | None = None
 
     def next_tag(self) -> str:
-        """Returns a delivery tag that no other message of the channel has."""
+        """Return a delivery tag that is unique within the channel."""
         return str(next(self._numbers))
 
-    # --- taking ---------------------------------------------------------------------------------
+    # --- fetching -------------------------------------------------------------------------------
 
     def left(self) -> int:
-        """Returns how many messages may be taken now; none if it is better to wait for more."""
+        """Return how many messages may be fetched; 0 until a worthwhile batch fits."""
         allowed = self._allowed()
         if allowed is None:
             return UNLIMITED - len(self._line)
@@ -139,7 +132,7 @@ class Supply:
         return left if left > ahead // 2 else 0
 
     def put(self, arrived: list[Arrived]) -> None:
-        """Adds messages to the line. Loop only."""
+        """Add messages to the buffer. Call on the event loop."""
         self._line.extend(arrived)
         self._call()
         if self._watching is None and self._line:
@@ -148,7 +141,7 @@ class Supply:
             )
 
     async def _watch(self) -> None:
-        """Gives back what was read ahead of a worker that has become slow."""
+        """Requeue the read-ahead messages if the worker stalls."""
         handed = -1
         while self._line:
             if handed == self._handed:
@@ -161,7 +154,7 @@ class Supply:
         allowed = self._allowed()
         if allowed is None:
             return
-        async with self.turns.taking:  # nothing that was sent later is taken before it
+        async with self.turns.taking:  # keeps later messages from being fetched first
             self._pace.restart(self._now(), self._done)
             kept: list[Arrived] = []
             returned: list[Arrived] = []
@@ -180,20 +173,20 @@ class Supply:
                 await arrived.held.ended.wait()
         self.turns.changed()
 
-    # --- handing over ---------------------------------------------------------------------------
+    # --- delivering -----------------------------------------------------------------------------
 
     def _call(self) -> None:
-        """Has kombu's thread look at the line. Any thread."""
+        """Wake kombu's thread to process the prefetch buffer. Thread-safe."""
         if self._line and not self._is_called and self._allowed() != 0:
             self._is_called = True
             self._arrivals.put(self._hand_over)
 
     def _hand_over(self) -> bool:
-        """Hands over what the worker may have; returns whether that was anything."""
+        """Deliver as many messages as the worker accepts; return whether there were any."""
         before = self._handed
         try:
-            # No more than are here now: in the pool `solo` this runs the tasks, and the worker has
-            # more to do than that.
+            # Deliver only the messages buffered now: with the `solo` pool this call runs the tasks,
+            # and the worker has other work too.
             for _ in range(len(self._line)):
                 if self._allowed() == 0:
                     break
@@ -205,13 +198,13 @@ class Supply:
                 arrived.recipient.hand_over(arrived.payload, arrived.held)
         finally:
             self._is_called = False
-            self._call()  # another thread may have made room just now
+            self._call()  # another thread may have just freed capacity
             if self.turns.is_waiting and not (self._is_telling and self._line) and self.left() > 0:
-                self.link.call_soon(self.turns.changed)  # else it hears of that with the endings
+                self.link.call_soon(self.turns.changed)  # otherwise the next flush does
         return self._handed > before
 
     def withdraw(self, recipient: Recipient) -> None:
-        """Gives back what waits for a recipient. Kombu's thread, after the last was put."""
+        """Requeue a recipient's buffered messages. Call on kombu's thread after fetching stops."""
         for _ in range(len(self._line)):
             try:
                 arrived = self._line.popleft()
@@ -223,14 +216,14 @@ class Supply:
                 self._line.append(arrived)
 
     def changed(self) -> None:
-        """Looks again whether there is room. Any thread."""
+        """Resume delivering and fetching after a change in capacity. Thread-safe."""
         self._call()
         self.link.call_soon(self.turns.changed)
 
-    # --- settling -------------------------------------------------------------------------------
+    # --- acknowledging --------------------------------------------------------------------------
 
     def end(self, held: Held, ending: Ending) -> None:
-        """Settles a message without waiting for it. Any thread."""
+        """Acknowledge, requeue or dead-letter a message in the background. Thread-safe."""
         self._done += 1
         self._endings.append((held, ending))
         self._call()
@@ -253,7 +246,7 @@ class Supply:
             self.tell()
 
     def tell(self) -> None:
-        """Tells the brokers of what has ended. Loop only."""
+        """Send the pending dispositions to the brokers. Call on the event loop."""
         self._is_telling = False
         self._told_s = asyncio.get_running_loop().time()
         processed = []
@@ -267,7 +260,7 @@ class Supply:
         self.turns.changed()
 
     async def close(self, timeout_s: float) -> None:
-        """Gives back what has not ended, once the brokers know the rest. Loop only."""
+        """Send the pending dispositions and requeue all other messages. Call on the event loop."""
         self.tell()
         if self._watching is not None:
             self._watching.cancel()

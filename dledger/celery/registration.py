@@ -1,7 +1,7 @@
-"""Tells kombu what `dledger://` is.
+"""Registration of the `dledger://` and `dledgers://` URL schemes with kombu.
 
-kombu has entry points for serializers only, and loads them whenever it is imported. So this poses
-as one: it returns what is registered already for the name, and enters the transport on its way.
+kombu has no entry point for transports, but it loads all serializer entry points on import. This
+module therefore poses as a pass-through serializer and registers the transport as a side effect.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Final
 
 from kombu.transport import TRANSPORT_ALIASES
 
-SCHEMES: Final = ("dledger", "dledgers")  # the second one: with TLS
+SCHEMES: Final = ("dledger", "dledgers")  # "dledgers" uses TLS
 
 for scheme in SCHEMES:
     TRANSPORT_ALIASES.setdefault(scheme, "dledger.celery.transport:Transport")
@@ -20,5 +20,5 @@ def _same(text: bytes | str) -> bytes | str:
     return text
 
 
-# Encoder, decoder, content type, encoding: bytes as they are.
+# Encoder, decoder, content type and encoding of the pass-through serializer.
 SERIALIZER: Final = (_same, _same, "application/x-dledger", "binary")

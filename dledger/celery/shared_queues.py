@@ -1,7 +1,4 @@
-"""Queues that workers share, as one channel sees them.
-
-What is asked of a queue beside its messages: how long it is, to empty it, to remove it.
-"""
+"""Queues that workers share through a consumer group: consuming, size, purge and delete."""
 
 from __future__ import annotations
 
@@ -24,12 +21,12 @@ logger = logging.getLogger(__name__)
 
 CLOSE_S: Final = 10.0
 
-# Gets a payload and what holds it, on kombu's thread.
+# Called on kombu's thread with a payload and its lease.
 Reader = Callable[[dict[str, Any], Held], None]
 
 
 class SharedQueue:
-    """One of them. Methods are called on kombu's thread unless they say otherwise."""
+    """A channel's view of a shared queue. Call methods on kombu's thread unless noted."""
 
     def __init__(
         self,
@@ -55,23 +52,23 @@ class SharedQueue:
         link.run(self._feeder.open())
 
     def consume(self, reader: Reader) -> None:
-        """Has messages handed to a reader from now on."""
+        """Start delivering messages to `reader`."""
         self._reader = reader
         self._link.call_soon(self._feeder.begin)
 
     def cancel(self) -> None:
-        """Takes nothing more, and gives back what nobody has got yet."""
+        """Stop fetching and requeue the undelivered messages."""
         self._reader = None
         self._link.run(self._feeder.stop())
         self._supply.withdraw(self)
 
     def get(self) -> tuple[dict[str, Any], Held] | None:
-        """Returns the next message, if there is one."""
+        """Return the next message and its lease, or `None` if the queue is empty."""
         return self._link.run(self._get())
 
     async def _get(self) -> tuple[dict[str, Any], Held] | None:
         self._supply.tell()
-        await self._supply.holds.settle()  # what was given back just now counts
+        await self._supply.holds.settle()  # so that just-requeued messages are visible
         while True:
             found = await self._group_reader.take(1, self._supply.lease_s)
             if not found:
@@ -82,14 +79,18 @@ class SharedQueue:
                 return payload, held
 
     def _arrived(self, found: list[Held]) -> None:
-        """Takes messages in. Loop only."""
+        """Decode fetched messages and add them to the prefetch buffer. Call on the event loop."""
         opened = ((self._open(held), held) for held in found)
         self._supply.put(
             [Arrived(self, payload, held) for payload, held in opened if payload is not None]
         )
 
     def _open(self, held: Held) -> dict[str, Any] | None:
-        """Returns what kombu understands, unless it is not for the queue. Loop only."""
+        """Decode a message, or dispose of it and return `None`. Call on the event loop.
+
+        A malformed message is dead-lettered, an expired or unmatched one is acknowledged, and an
+        early one is rescheduled.
+        """
         message = held.message
         try:
             payload = to_payload(message)
@@ -102,18 +103,20 @@ class SharedQueue:
             self._supply.holds.end(held, Ending.DONE)
             return None
         if is_early(payload):
-            self._link.spawn(self._send_on(held, payload), "task that waits on")
+            self._link.spawn(self._send_on(held, payload), "reschedule task")
             return None
         return payload
 
     async def _send_on(self, held: Held, payload: dict[str, Any]) -> None:
-        """Has a task wait on that is due later than a broker lets one wait."""
+        """Send a task again whose ETA is beyond the broker's maximum delay."""
         topic = held.message.topic
         message, deliver_at = to_message(payload, Place(topic, held.message.tags))
         try:
             await self._link.send(message, deliver_at)
         except DLedgerError as error:
-            logger.warning("task comes too early, once more: id=%s error=%s", message.keys, error)
+            logger.warning(
+                "cannot reschedule an early task, requeuing it: id=%s error=%s", message.keys, error
+            )
             self._supply.holds.end(held, Ending.AGAIN)
         else:
             self._supply.holds.end(held, Ending.DONE)
@@ -127,19 +130,19 @@ class SharedQueue:
         )
 
     def hand_over(self, payload: dict[str, Any], held: Held) -> None:
-        """Hands a message to the reader."""
+        """Pass a message to the consumer, or requeue it if the consumer was cancelled."""
         if self._reader is None:
             self._supply.end(held, Ending.AGAIN)
         else:
             self._reader(payload, held)
 
     async def close(self) -> None:
-        """Leaves the group. Loop only."""
+        """Leave the consumer group. Call on the event loop."""
         await self._feeder.close()
 
 
 async def size(link: Link, group: str, topics: list[str]) -> int:
-    """Returns how many messages a group has before it, also those that workers have now."""
+    """Return a group's backlog in `topics`, including the messages that are leased."""
     return sum([await _size(link.admin, group, topic) for topic in topics])
 
 
@@ -165,7 +168,7 @@ async def _committed(admin: AsyncAdmin, group: str, queue: MessageQueue) -> int 
 
 
 async def purge(link: Link, group: str, topics: list[str]) -> int:
-    """Has a group skip what is there; returns how much that was."""
+    """Skip a group's backlog and return its size."""
     count = await size(link, group, topics)
     if count:
         await _ensure_group(link, group)
@@ -175,7 +178,7 @@ async def purge(link: Link, group: str, topics: list[str]) -> int:
 
 
 async def begin(link: Link, group: str, topic: str) -> None:
-    """Has a group begin at the end of an exchange, if its queue was not bound to it before."""
+    """Start a group at the end of an exchange's topic, unless it already has offsets there."""
     await link.ensure_topic(topic, is_exchange=True)
     await _ensure_group(link, group)
     for queue in await link.admin.queues(topic):
@@ -184,7 +187,7 @@ async def begin(link: Link, group: str, topic: str) -> None:
 
 
 async def delete(link: Link, group: str) -> None:
-    """Removes a queue: its topic with all messages, and its group."""
+    """Delete a queue's topic, with all its messages, and its consumer group."""
     link.forget(group)
     await link.admin.delete_topic(group)
     await link.admin.delete_group(group)

@@ -1,4 +1,4 @@
-"""What kombu calls a transport: one connection of an application."""
+"""The kombu transport, which represents one connection of an application."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ class Transport(virtual.Transport):
         self._is_open = False
         self._hub: Any = None
 
-    # --- life -----------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------
 
     def establish_connection(self) -> Transport:
-        """Connects; fails if no nameserver answers."""
+        """Connect to the cluster; fail if no nameserver responds."""
         client = self.client
         self.options = read_options(client.transport_options)
         self.names = Names(client.virtual_host or "", self.options.queue_name_prefix)
@@ -74,14 +74,14 @@ class Transport(virtual.Transport):
                 await self.link.admin.cluster()
         except TimeoutError:
             servers = ", ".join(self.link.cluster.nameservers)
-            raise ConnectionError(f"no nameserver answers at {servers}") from None
+            raise ConnectionError(f"no response from a nameserver at {servers}") from None
 
     def verify_connection(self, connection: Transport) -> bool:
-        """Whether the connection can be used."""
+        """Return whether the connection is usable."""
         return self._is_open and self.link.is_open
 
     def close_connection(self, connection: Transport) -> None:
-        """Closes it with all its channels."""
+        """Close the connection and all its channels."""
         if not self._is_open:
             return
         self._is_open = False
@@ -91,24 +91,24 @@ class Transport(virtual.Transport):
         try:
             super().close_connection(connection)
             self.link.run(self._close())
-        except DLedgerError as error:  # in a child of the process that has opened it
-            logger.debug("connection not closed in order: %s", error)
+        except DLedgerError as error:  # for example in a forked child
+            logger.debug("connection not closed cleanly: %s", error)
             self.arrivals.close()
         finally:
             LINKS.give_back(self.link)
 
     async def _close(self) -> None:
-        """Closes the pipe on the thread that writes to it."""
+        """Close the inbox's pipe on the thread that writes to it."""
         self.arrivals.close()
 
-    # --- queues of this process -----------------------------------------------------------------
+    # --- mailboxes ------------------------------------------------------------------------------
 
     def mailbox(self, queue: str) -> Mailbox | None:
-        """Returns a queue that belongs to this process; None if it is none."""
+        """Return the mailbox for `queue`, or `None` if the queue is not a mailbox."""
         return self.link.mailboxes.get(self.names.queue(queue))
 
     def declare_mailbox(self, queue: str, declared: dict[str, Any]) -> bool:
-        """Makes such a queue, if its name and how it is declared say that it is one."""
+        """Create a mailbox if the queue is private to this process; return whether it is."""
         is_for_one = declared.get("exclusive") or (is_lonely(queue) and declared.get("auto_delete"))
         if not is_for_one and not is_for_replies(queue):
             return self.mailbox(queue) is not None
@@ -116,13 +116,13 @@ class Transport(virtual.Transport):
         idle_max_s = None if expires_ms is None else expires_ms / 1000
         mailbox = open_mailbox(self.link, self.names.queue(queue), idle_max_s)
         if is_for_replies(queue) or not is_lonely(queue):
-            mailbox.bind(self.names.own(queue))  # others send to it without an exchange
+            mailbox.bind(self.names.own(queue))  # also reachable by name, without an exchange
         return True
 
     # --- events ---------------------------------------------------------------------------------
 
     def fail(self, error: DLedgerError) -> None:
-        """Has an error raised where the application waits for messages. Any thread."""
+        """Raise `error` on the thread that waits for messages. Thread-safe."""
 
         def throw() -> None:
             raise error
@@ -130,10 +130,10 @@ class Transport(virtual.Transport):
         self.arrivals.put(throw)
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
-        """Delivers what has arrived, waiting for it.
+        """Wait for messages and deliver them to their callbacks.
 
         Raises:
-            TimeoutError: Nothing came in time.
+            TimeoutError: No message arrived in time.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
         made = 0
@@ -143,7 +143,7 @@ class Transport(virtual.Transport):
             made = self.arrivals.make_calls()
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
-        """Has a worker's loop deliver what arrives."""
+        """Deliver messages from the worker's event loop."""
         self._hub = loop
         loop.add_reader(self.arrivals.descriptor(), self._on_readable)
 
@@ -151,15 +151,15 @@ class Transport(virtual.Transport):
         self.arrivals.hear()
         self.arrivals.make_calls()
 
-    # --- names ----------------------------------------------------------------------------------
+    # --- metadata -------------------------------------------------------------------------------
 
     def driver_version(self) -> str:
-        """Returns the version of dledger."""
+        """Return the version of dledger."""
         return VERSION
 
 
 def _cluster(client: Any) -> Cluster:
-    """Returns which cluster a connection's URLs and settings name."""
+    """Return the cluster that a connection's URLs and settings describe."""
     hosts = [(client.hostname, client.port)]
     for url in client.alt:
         if "://" in url:

@@ -1,1 +1,1 @@
-"""From stored messages to an application: groups, queues, offsets, filters."""
+"""The asyncio push, pull and simple consumers, with rebalancing, offsets and filters."""

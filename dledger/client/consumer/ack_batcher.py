@@ -1,8 +1,9 @@
-"""Gathers acknowledgements: those that come while requests are under way go together in one.
+"""Batching of the acknowledgements of popped messages.
 
-A worker acknowledges each message by itself, and a request costs more than what it says. Who
-acknowledges one message at a time waits no longer than without this. Who is patient lets the broker
-gather as well; nobody waits for those requests, so there may be more of them.
+A request costs far more than one acknowledgement in it, so acknowledgements that arrive while
+requests are in flight share the next BATCH_ACK_MESSAGE. A caller that acknowledges one message at a
+time gets no extra latency. A caller can also let the broker linger and combine several requests.
+Such requests are slow by design, so more of them may be in flight.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dledger.remoting.pop_headers import AckMessageHeader, ChangeInvisibleTimeHe
 from dledger.runtime.lifecycle import start_task
 
 BATCH_MAX: Final = 512
-SPAN_MAX: Final = 1024  # offsets of messages that were popped together
+SPAN_MAX: Final = 1024  # offset range of the messages of one pop
 UNDER_WAY_MAX: Final = 2
 PATIENT_MAX: Final = 16
 _BUSY: Final = (ResponseCode.SYSTEM_BUSY, ResponseCode.FLOW_CONTROL)
@@ -38,20 +39,20 @@ class _Ack(NamedTuple):
 
 
 class AckBatches:
-    """Acknowledges for one consumer group."""
+    """The acknowledgement batches of one consumer group."""
 
     def __init__(self, session: ClientSession, group: str) -> None:
         self._session = session
         self._group = group
         self._waiting: dict[str, list[_Ack]] = {}  # by broker group
-        self._under_way: Counter[tuple[str, bool]] = Counter()  # the patient ones apart
-        self._alone: set[str] = set()  # brokers that take them one by one only
+        self._under_way: Counter[tuple[str, bool]] = Counter()  # by broker group and linger
+        self._alone: set[str] = set()  # brokers without BATCH_ACK_MESSAGE
         self._tasks = TaskSet()
 
     async def ack(self, handle: ReceiptHandle, topic: str) -> None:
-        """Acknowledges a message; errors as `AsyncSimpleConsumer.ack`.
+        """Acknowledge a message. See `AsyncSimpleConsumer.ack` for the errors.
 
-        Concurrency: cancelling it ends the waiting, not the acknowledgement.
+        Cancelling the call does not cancel the acknowledgement.
         """
         if self._may_share(handle):
             await self._add(handle, topic)
@@ -61,14 +62,14 @@ class AckBatches:
     async def ack_all(
         self, messages: Sequence[tuple[ReceiptHandle, str]], patience_s: float = 0.0
     ) -> list[DLedgerError | None]:
-        """Acknowledges messages, of which each has a handle and a topic.
+        """Acknowledge several messages.
 
         Args:
-            messages: Handles with topics.
-            patience_s: For how long the broker may keep them, to commit them with others.
+            messages: Pairs of receipt handle and topic.
+            patience_s: How long the broker may linger to commit them with other acknowledgements.
 
         Returns:
-            For each the error that `ack` would raise, or None.
+            For each message, the error that `ack` would raise, or `None`.
         """
         results: list[asyncio.Future[None]] = [
             self._add(handle, topic, round(patience_s * 1000))
@@ -80,15 +81,15 @@ class AckBatches:
             return [await _error_of(result) for result in results]
         finally:
             for result in results:
-                result.cancel()  # nobody waits any more; does nothing to those that are done
+                result.cancel()  # no effect on completed futures
 
     def _may_share(self, handle: ReceiptHandle) -> bool:
-        """Whether an acknowledgement may go with others."""
+        """Return whether the acknowledgement can be part of a batch."""
         is_usual = handle.retry_mark == NORMAL_MARK and 0 <= handle.offset - handle.start < SPAN_MAX
         return is_usual and handle.broker_name not in self._alone
 
     def _add(self, handle: ReceiptHandle, topic: str, patience_ms: int = 0) -> asyncio.Future[None]:
-        """Has an acknowledgement leave soon; returns what tells how it went."""
+        """Queue an acknowledgement and return a future for its outcome."""
         name = handle.broker_name
         loop = asyncio.get_running_loop()
         ack = _Ack(handle, topic, loop.create_future(), patience_ms)
@@ -97,11 +98,14 @@ class AckBatches:
             waiting.append(ack)
         else:
             self._waiting[name] = [ack]
-            loop.call_soon(self._send, name)  # what is acknowledged in this turn goes along
+            loop.call_soon(self._send, name)  # collects the acks of this loop iteration
         return ack.done
 
     def _send(self, name: str) -> None:
-        """Sends what waits for a broker group, unless enough is under way: then that calls us."""
+        """Send a broker group's next batch, unless too many requests are in flight.
+
+        Every request calls this again when it completes.
+        """
         waiting = self._waiting.get(name)
         if waiting is None:
             return
@@ -125,8 +129,13 @@ class AckBatches:
             for ack in batch:
                 _fail(ack, error)
         finally:
-            for ack in batch:  # the loop ends
-                _fail(ack, ClientClosedError("the client was closed meanwhile", definite=False))
+            for ack in batch:  # still pending only if this task was cancelled
+                _fail(
+                    ack,
+                    ClientClosedError(
+                        "the client was closed during the acknowledgement", definite=False
+                    ),
+                )
             self._under_way[name, patience_ms > 0] -= 1
             self._send(name)
 
@@ -139,7 +148,10 @@ class AckBatches:
             _succeed(ack)
 
     async def _ack_together(self, name: str, batch: list[_Ack], patience_ms: int) -> bool:
-        """Acknowledges all; `False`: the broker refused some, and did not say which."""
+        """Send BATCH_ACK_MESSAGE; return `False` if the broker rejects any part of it.
+
+        The response does not identify the rejected entries.
+        """
         try:
             await self._session.call_leader(
                 name,
@@ -149,7 +161,7 @@ class AckBatches:
             )
         except BrokerResponseError as error:
             if error.code in _BUSY:
-                raise  # more requests would not help
+                raise  # single requests would only add load
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 self._alone.add(name)
             return False
@@ -174,12 +186,12 @@ async def settle(
     code: RequestCode,
     header: AckMessageHeader | ChangeInvisibleTimeHeader,
 ) -> Command:
-    """Asks who gave a message out for a change of it.
+    """Send an acknowledgement or a lease change to the broker that issued `handle`.
 
     Raises:
-        ReceiptHandleError: The handle is stale. Not `definite` if it is so since an earlier attempt
-            that was not answered in time.
-        DLedgerError: As `ClientSession.call_leader`.
+        ReceiptHandleError: The handle is stale. The error is not `definite` if an earlier attempt
+            timed out, since that attempt may have invalidated the handle.
+        DLedgerError: See `ClientSession.call_leader`.
     """
     try:
         return await session.call_leader(handle.broker_name, code, header)
@@ -192,7 +204,7 @@ async def settle(
 
 
 def _entries(group: str, batch: list[_Ack]) -> list[BatchAckEntry]:
-    """Returns one entry for all that was popped from a queue together."""
+    """Return one entry, with a bitmap of offsets, for each pop and queue."""
     bits: dict[tuple[str, int, int, int, int], int] = {}
     for handle, topic, *_ in batch:
         key = (topic, handle.queue_id, handle.start, handle.pop_ms, handle.revive_queue)

@@ -1,4 +1,4 @@
-"""The queues that one member of a group holds: taken over, read, committed, given up."""
+"""The queues assigned to a push consumer: pull loops, offset commits and revocation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,17 @@ _UNUSED_TAG = "dledger-reset-check"
 
 
 class HeldQueues:
-    """Reads the queues a member holds into their windows. One loop."""
+    """The assigned queues, each with a pull task and a window. Not thread-safe.
+
+    Args:
+        subscriptions: The subscriptions by topic.
+        deliveries: Receives the pulled messages.
+        retry_topic: The group's retry topic, or an empty string if it is not consumed.
+        locks: The queue locks of an ordered consumer. A queue is pulled and committed only while
+            it is locked.
+        ordered_buffer: The buffer of an ordered consumer.
+        changed: Called when a queue was dropped and a rebalance should assign it again.
+    """
 
     def __init__(
         self,
@@ -56,20 +66,6 @@ class HeldQueues:
         line: OrderedLine[Any] | None,
         changed: Callable[[], None],
     ) -> None:
-        """Holds nothing yet.
-
-        Args:
-            session: Speaks with the brokers.
-            group: The consumer group.
-            subscriptions: By topic.
-            beginnings: Knows where to begin in a queue without a committed offset.
-            config: Intervals and limits.
-            deliveries: Hands out what is read.
-            retry_topic: The group's; empty if it reads none.
-            locks: If ordered: without its lock a queue is neither read nor committed.
-            line: If ordered: what is in hand of each queue.
-            changed: Called when a queue was lost that should be taken anew.
-        """
         self._session = session
         self._group = group
         self._subscriptions = subscriptions
@@ -83,19 +79,19 @@ class HeldQueues:
         self._messages_max = config.queue_messages_max
         self._puller = Puller(session, group)
         self._readers: dict[MessageQueue, asyncio.Task[None]] = {}
-        # One commit of a queue at a time: an older value must never follow a newer one.
+        # Commits of a queue are serialized, so that an older offset never follows a newer one.
         self._committing: WeakKeyDictionary[ProcessQueue, asyncio.Lock] = WeakKeyDictionary()
         self.windows: dict[MessageQueue, ProcessQueue] = {}
         self.offsets = Offsets(session)
 
-    def allow(self, messages_max: int) -> None:
-        """Lets more messages of each queue be read before any is finished. Any thread."""
+    def raise_prefetch_limit(self, messages_max: int) -> None:
+        """Raise the prefetch limit of each queue to at least `messages_max`. Thread-safe."""
         self._messages_max = max(self._messages_max, messages_max)
         for window in list(self.windows.values()):
-            window.allow(messages_max)
+            window.raise_prefetch_limit(messages_max)
 
     async def stop_reading(self) -> None:
-        """Ends the readers; the windows stay."""
+        """Cancel the pull tasks but keep the windows."""
         tasks = list(self._readers.values())
         self._readers.clear()
         for task in tasks:
@@ -103,29 +99,30 @@ class HeldQueues:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def close(self, *, is_idle: bool) -> None:
-        """Commits what is finished and lets go of everything. Nothing is read any more.
+        """Commit the processed messages and release all queues. Call `stop_reading` first.
 
         Args:
-            is_idle: No handler runs any more: locks on queues with a message in hand can be given
-                back too.
+            is_idle: Whether all handlers have returned. If so, queues with an unacknowledged
+                message
+                are unlocked too.
         """
         try:
             await self.commit(timeout_s=_CLOSE_COMMIT_S)
         except DLedgerError as error:
-            logger.warning("last commit failed group=%s error=%s", self._group, error)
+            logger.warning("final offset commit failed group=%s error=%s", self._group, error)
         for window in self.windows.values():
             window.dropped = True
-        if self._locks is not None:  # also on queues that were lost with a message in hand
+        if self._locks is not None:  # includes queues dropped with an unacked message
             await self._unlock(self._locks.queues, in_hand_too=is_idle)
         self.windows.clear()
         self.offsets.close()
 
     async def commit(self, *, timeout_s: float | None = None) -> None:
-        """Commits what is finished in all queues held; errors as `GroupReader.commit`."""
+        """Commit the offsets of all assigned queues. See `ConsumerCoordinator.commit`."""
         await self._commit(list(self.windows.values()), timeout_s)
 
     async def commit_forever(self) -> None:
-        """Commits at its interval until cancelled; a silent broker group holds up only itself."""
+        """Commit periodically until cancelled, independently for each broker group."""
         commits: dict[str, asyncio.Task[None]] = {}
         try:
             while True:
@@ -161,10 +158,10 @@ class HeldQueues:
             offset = window.commit_offset
             if window.moved or offset == window.committed_offset:
                 return
-            # Without its lock, another member may have come further already.
+            # Without the lock, another member may already be further ahead.
             if self._locks is None or self._locks.is_held(window.queue):
-                # Until it is answered, and after an error, the broker may hold either: no pull may
-                # say the old one then, for that would undo this commit.
+                # While the commit is in flight, and after an error, the broker may have either
+                # offset. A pull must not carry the old one then, since that would undo this commit.
                 window.committed_offset = UNKNOWN
                 await self.offsets.commit(
                     self._group, window.queue, offset, timeout_s=timeout_s, only=ONLY_HIGHER
@@ -172,7 +169,7 @@ class HeldQueues:
                 window.committed_offset = offset
 
     def _known_commit(self, window: ProcessQueue) -> int | None:
-        """Returns what the broker was told last, if that is certain and the queue is ours."""
+        """Return the last committed offset if it is certain and the queue is still ours."""
         is_ours = self._locks is None or self._locks.is_held(window.queue)
         is_certain = window.committed_offset != UNKNOWN and not window.moved
         return (
@@ -183,17 +180,17 @@ class HeldQueues:
         return self._committing.setdefault(window, asyncio.Lock())
 
     async def lockable(self, queues: list[MessageQueue]) -> list[MessageQueue]:
-        """Returns those of some queues that may be read: all, or if ordered the locked ones."""
+        """Return the queues that may be pulled; an ordered consumer locks them first."""
         if self._locks is None or self._line is None:
             return queues
-        # What is in hand from an earlier time with a queue must be finished first.
+        # An unacked message from an earlier assignment of a queue must finish first.
         line = self._line
         free = [queue for queue in queues if not line.is_in_hand(queue)]
         granted = await self._locks.lock(free) if free else set()
         return [queue for queue in free if queue in granted]
 
     async def give_up(self, queues: list[MessageQueue]) -> None:
-        """Stops reading some queues and commits what is finished in them."""
+        """Stop pulling `queues`, commit their offsets and unlock them."""
         windows: list[ProcessQueue] = []
         tasks: list[asyncio.Task[None]] = []
         self._deliveries.apply_finished()
@@ -214,7 +211,7 @@ class HeldQueues:
         await self._unlock(window.queue for window in windows)
 
     async def _commit_last(self, window: ProcessQueue) -> None:
-        """Commits a window that was given up, unless its new owner has come further already."""
+        """Commit the offset of a revoked queue, unless its new owner is further ahead."""
         try:
             known = await self.offsets.committed(self._group, window.queue)
             if known is None or known < window.commit_offset:
@@ -222,11 +219,11 @@ class HeldQueues:
                 await self._commit_window(window, _CLOSE_COMMIT_S)
         except DLedgerError as error:
             logger.warning(
-                "commit of a given up queue failed queue=%s error=%s", window.queue, error
+                "commit of a revoked queue failed queue=%s error=%s", window.queue, error
             )
 
     async def _wait_hands(self, windows: list[ProcessQueue]) -> None:
-        """If ordered, waits for the messages in hand: a new owner may begin only behind them."""
+        """If ordered, wait for the unacked messages, so that the new owner starts after them."""
         line = self._line
         if line is None:
             return
@@ -237,14 +234,14 @@ class HeldQueues:
         while any(line.is_in_hand(window.queue) for window in windows):
             if loop.time() > deadline:
                 logger.warning(
-                    "queues given up while a message is being processed group=%s", self._group
+                    "queues revoked while a message is still being processed group=%s", self._group
                 )
                 break
             await asyncio.sleep(_HAND_PAUSE_S)
         self._deliveries.apply_finished()
 
     async def _unlock(self, queues: Iterable[MessageQueue], *, in_hand_too: bool = False) -> None:
-        """If ordered, gives back the locks of queues with no message in hand, or of all."""
+        """Unlock an ordered consumer's queues; by default only those without an unacked message."""
         if self._locks is not None and self._line is not None:
             line = self._line
             await self._locks.unlock(
@@ -252,12 +249,12 @@ class HeldQueues:
             )
 
     async def take_over(self, queue: MessageQueue) -> None:
-        """Begins to read a queue where the group has come to.
+        """Start pulling a queue at the group's committed or initial offset.
 
         Raises:
-            DLedgerError: It is not known where to begin.
+            DLedgerError: The start offset could not be determined.
         """
-        # A retry topic holds what the group has begun already.
+        # Every message in the retry topic is meant for the group, whatever `consume_from` says.
         start = await self._beginnings.begin(
             self.offsets, queue, is_whole=queue.topic == self._retry_topic
         )
@@ -312,10 +309,10 @@ class HeldQueues:
             if fresh:
                 self._deliveries.offer(window, fresh)
             elif window.next_offset == before and result.status is not PullStatus.NO_NEW_MESSAGE:
-                await asyncio.sleep(_FLOW_PAUSE_S)  # told to ask again at once, to no avail
+                await asyncio.sleep(_FLOW_PAUSE_S)  # no progress: avoid a busy loop
 
     async def _wait_for_capacity(self, window: ProcessQueue) -> None:
-        """Waits while a window is full, and checks for an offset reset at intervals."""
+        """Wait while a window is full, and check periodically for an offset reset."""
         loop = asyncio.get_running_loop()
         check_at = loop.time() + _RESET_CHECK_INTERVAL_S
         while window.is_full and not window.dropped:
@@ -326,7 +323,7 @@ class HeldQueues:
             self._deliveries.apply_finished()
 
     async def follow_resets(self) -> None:
-        """Drops the prefetched messages of all queues whose offset was reset.
+        """Drop the prefetched messages of all queues whose offset was reset.
 
         The messages of a broker that does not respond in time are kept.
         """
@@ -337,7 +334,7 @@ class HeldQueues:
                 await side_by_side([partial(self._follow_reset, window) for window in windows])
 
     async def _follow_reset(self, window: ProcessQueue) -> None:
-        """Restarts a queue at its new offset if the group's offset was reset.
+        """Restart a queue at its new offset if the group's offset was reset.
 
         Brokers report a reset in the response to a pull. This pull filters by an unused tag, so
         that it transfers no messages, and does not advance the window.
@@ -365,18 +362,20 @@ class HeldQueues:
     def _retried(
         self, window: ProcessQueue, messages: list[ReceivedMessage]
     ) -> list[ReceivedMessage]:
-        """Gives messages of the retry topic their own again; returns those that we subscribe to."""
+        """Restore the original topic of retried messages and return the subscribed ones."""
         ours: list[ReceivedMessage] = []
         for message in messages:
             message.topic = message.properties.get(Property.RETRY_TOPIC, message.topic)
             if message.topic in self._subscriptions:
                 ours.append(message)
             else:
-                self._deliveries.refuse(window, message, f"a member does not read {message.topic}")
+                self._deliveries.refuse(
+                    window, message, (f"the consumer is not subscribed to {message.topic}")
+                )
         return ours
 
     async def restart_at(self, window: ProcessQueue, offset: int) -> None:
-        """The broker does not have our offset (any more): go on where it says."""
+        """Drop a window whose offset was reset or is out of range, and commit `offset`."""
         logger.warning(
             "offset out of range queue=%s offset=%s continued_at=%s",
             window.queue,
@@ -387,11 +386,12 @@ class HeldQueues:
         try:
             async with self._turn(window):
                 window.moved = True
-                # Deleted messages are passed over, never gone back to. The queue may be a new one.
+                # Skipping deleted messages must never lower the offset. A lower offset is
+                # legitimate after a reset, or in a re-created queue.
                 only = ONLY_HIGHER if offset > window.next_offset else ""
                 await self.offsets.commit(self._group, window.queue, offset, only=only)
         except DLedgerError as error:
-            # Whoever reads the queue next begins at the old offset and comes here again.
+            # The next pull starts at the old offset and is corrected again.
             logger.warning("commit of the new offset failed error=%s", error)
         self.forget(window)
 
@@ -401,7 +401,7 @@ class HeldQueues:
             self.forget(window)
 
     def forget(self, window: ProcessQueue) -> None:
-        """Gives a queue up so that the next share-out takes it anew."""
+        """Drop a window, so that the next rebalance assigns its queue again."""
         window.dropped = True
         if self._line is not None:
             self._line.forget(window)

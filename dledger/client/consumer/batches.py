@@ -1,7 +1,4 @@
-"""Messages that are handed to one call of a handler together.
-
-Batches of an ordered consumer: messages of one queue each, in its order.
-"""
+"""Collection of messages into batches for `run_batches`."""
 
 from __future__ import annotations
 
@@ -18,24 +15,27 @@ COUNT_MAX = 100_000
 
 @dataclass(eq=False, slots=True)
 class Batch:
-    """Some deliveries with one owner, and `message`: what its handler is called with."""
+    """The deliveries of one handler call; `message` is the list passed to the handler."""
 
     deliveries: list[Delivery]
     message: list[ReceivedMessage]
 
     def split(self) -> None:
-        """Marks the messages to be delivered one by one from now on."""
+        """Mark the messages to be delivered one by one from now on."""
         for delivery in self.deliveries:
             window = delivery.window
             window.singles_end = max(window.singles_end, delivery.message.queue_offset + 1)
 
 
 class Batches:
-    """Gathers the batches of one worker, and ends their deliveries.
+    """The collector of one worker's batches.
 
-    A batch is due when it is full, or some time after its first message was taken. The messages of
-    a failed batch are redelivered one by one, and only a failure of a single message counts as a
+    A batch is due when it is full, or `wait_s` after its first message was taken. The messages of a
+    failed batch are redelivered one by one, and only the failure of a single message counts as a
     retry: a message that always fails must not take others to the dead-letter queue.
+
+    Raises:
+        ConfigError: `count_max` or `wait_s` is out of range.
     """
 
     def __init__(
@@ -45,11 +45,6 @@ class Batches:
         wait_s: float,
         now_s: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Has gathered nothing.
-
-        Raises:
-            ConfigError: A limit makes no sense.
-        """
         check_limits(count_max, wait_s)
         self._deliveries = deliveries
         self._count_max = count_max
@@ -58,10 +53,10 @@ class Batches:
         self._taken: list[Delivery] = []
         self._due_s = 0.0
 
-    # --- gathering ----------------------------------------------------------------------------
+    # --- collecting ---------------------------------------------------------------------------
 
     def take_nowait(self) -> Batch | None:
-        """Takes what is there; returns a batch if one is due."""
+        """Collect the available messages and return a batch if one is due."""
         deliveries, taken = self._deliveries, self._taken
         while len(taken) < self._count_max:
             delivery = deliveries.take_nowait()
@@ -81,9 +76,9 @@ class Batches:
         return None
 
     async def take(self) -> Batch | None:
-        """Takes a batch, waiting until one is due; `None` when stopping.
+        """Wait until a batch is due and return it; return `None` when the consumer stops.
 
-        Concurrency: safe to cancel: what was gathered is given back.
+        If the call is cancelled, the collected messages are requeued.
         """
         try:
             while (batch := self.take_nowait()) is None and not self._deliveries.is_stopping:
@@ -94,11 +89,11 @@ class Batches:
 
     @property
     def left_s(self) -> float | None:
-        """How long to wait for more messages; None: until there is one."""
+        """Seconds until the pending batch is due, or `None` if it is empty."""
         return max(0.0, self._due_s - self._now_s()) if self._taken else None
 
     def give_up(self) -> None:
-        """Gives back what was gathered for a batch that will not be."""
+        """Requeue the messages of the pending batch."""
         taken, self._taken = self._taken, []
         for delivery in reversed(taken):
             self._deliveries.give_back(delivery)
@@ -109,21 +104,21 @@ class Batches:
             return None
         taken, self._taken = self._taken, []
         ours = [delivery for delivery in taken if not delivery.window.dropped]
-        if len(ours) < len(taken):  # other members have the rest by now
+        if len(ours) < len(taken):  # some queues were revoked in the meantime
             for delivery in taken:
                 if delivery.window.dropped:
                     self._deliveries.give_back(delivery)
         return Batch(ours, [delivery.message for delivery in ours]) if ours else None
 
-    # --- ends, as of `Deliveries` -------------------------------------------------------------
+    # --- outcomes, as in `DeliveryQueue` ------------------------------------------------------
 
     def finish(self, batch: Batch) -> None:
-        """Ends the deliveries: processed, but for those whose `nack` was called."""
+        """Acknowledge the messages, except those whose `nack` was called."""
         for delivery in batch.deliveries:
             self._deliveries.finish(delivery)
 
     def fail(self, batch: Batch, error: BaseException) -> None:
-        """Fails a single message; splits a larger batch and redelivers its messages at once."""
+        """Fail a single message; split a larger batch and redeliver its messages at once."""
         if len(batch.deliveries) == 1:
             self._deliveries.fail(batch.deliveries[0], error)
         else:
@@ -131,37 +126,36 @@ class Batches:
             self.give_back(batch)
 
     def give_back(self, batch: Batch) -> None:
-        """Ends the deliveries: their owner has gone, and they come again at once."""
+        """Requeue the messages for immediate redelivery."""
         for delivery in reversed(batch.deliveries):
             self._deliveries.give_back(delivery)
 
 
 def check_limits(count_max: int, wait_s: float) -> None:
-    """Raises `ConfigError` if a limit of batches makes no sense."""
+    """Raise `ConfigError` if a batch limit is out of range."""
     if not 1 <= count_max <= COUNT_MAX:
-        raise ConfigError("count_max", count_max, f"must be in 1..{COUNT_MAX}")
+        raise ConfigError("count_max", count_max, f"must be from 1 to {COUNT_MAX}")
     if not 0 <= wait_s < 1 << 31:
         raise ConfigError("wait_s", wait_s, "must not be negative")
 
 
 class OrderedBatches:
-    """Takes the batches of one worker, and ends their deliveries so that the order is kept.
+    """The collector of one worker's batches in an ordered consumer.
 
-    A batch has what is there of one queue; nothing is waited for, as other queues wait meanwhile.
-    If it fails, its messages come again one by one: so the first that fails alone is the one that
-    holds up the queue, and in the end is a dead letter.
+    A batch contains the available messages of one queue. The collector does not wait for more,
+    since that would delay the other queues. The messages of a failed batch are redelivered one by
+    one. The first that fails on its own blocks its queue until it succeeds or is dead-lettered.
     """
 
     left_s: float | None = None
 
     def __init__(self, deliveries: Deliveries, count_max: int, wait_s: float) -> None:
-        """Has taken nothing. Errors as `Batches`."""
         check_limits(count_max, wait_s)
         self._deliveries = deliveries
         self._count_max = count_max
 
     def take_nowait(self) -> Batch | None:
-        """Takes a batch, if a message is there."""
+        """Return a batch, or `None` if no message is available."""
         first = self._deliveries.take_nowait()
         if first is None:
             return None
@@ -171,16 +165,16 @@ class OrderedBatches:
         return Batch(found, [delivery.message for delivery in found])
 
     async def take(self) -> Batch | None:
-        """Takes a batch, waiting for a message; `None` when stopping."""
+        """Wait for a message and return a batch; return `None` when the consumer stops."""
         while (batch := self.take_nowait()) is None and not self._deliveries.is_stopping:
             await self._deliveries.wait_ready()
         return batch
 
     def give_up(self) -> None:
-        """Does nothing: nothing is gathered."""
+        """Do nothing: this collector never has a pending batch."""
 
     def finish(self, batch: Batch) -> None:
-        """Ends the deliveries: processed, up to the first one whose `nack` was called."""
+        """Acknowledge the messages before the first whose `nack` was called; requeue the rest."""
         deliveries = batch.deliveries
         for number, delivery in enumerate(deliveries, 1):
             if delivery.message.rejection is not None or number == len(deliveries):
@@ -190,7 +184,7 @@ class OrderedBatches:
             self._deliveries.finish_before(delivery, deliveries[number])
 
     def fail(self, batch: Batch, error: BaseException) -> None:
-        """Fails a single message; splits a larger batch and redelivers its messages at once."""
+        """Fail a single message; split a larger batch and redeliver its messages at once."""
         if len(batch.deliveries) == 1:
             self._deliveries.fail(batch.deliveries[0], error)
         else:
@@ -198,8 +192,8 @@ class OrderedBatches:
             self.give_back(batch)
 
     def give_back(self, batch: Batch) -> None:
-        """Ends the deliveries: their owner has gone, and they come again at once."""
+        """Requeue the messages, in order, for immediate redelivery."""
         for delivery in batch.deliveries:
-            delivery.message.rejection = None  # it was to be told when the handler returns
+            delivery.message.rejection = None  # a `nack` counts only if the handler returns
         self._deliveries.put_behind(batch.deliveries[1:])
         self._deliveries.give_back(batch.deliveries[0])

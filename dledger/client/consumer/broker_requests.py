@@ -1,4 +1,4 @@
-"""What a consumer answers when brokers ask on behalf of admin tools: 221, 307 and 309."""
+"""Handlers for the requests that brokers send to a push consumer on behalf of admin tools."""
 
 from __future__ import annotations
 
@@ -33,22 +33,20 @@ from dledger.remoting.client import ClientConnection
 from dledger.remoting.commands import Command
 
 _H = TypeVar("_H", GetRunningInfoHeader, GetConsumerStatusHeader, ConsumeDirectlyHeader)
-# Told why processing failed, or None if it did not.
+# Called with the reason for a failure, or with `None` on success.
 Ended = Callable[[str | None], None]
 
 
 @dataclass(frozen=True, kw_only=True)
 class MemberView:
-    """What there is to say about one member of a group.
+    """The state of a group member that admin tools can query.
 
     Attributes:
-        group: Its group.
-        ordered: Whether it consumes in order.
-        started_ms: When it started.
-        subscriptions: As in its heartbeats.
-        windows: The queues it holds now.
-        hand_over: Puts a message before the consumer, out of turn, and has its end told; None if
-            it cannot.
+        started_ms: The start time in milliseconds since the epoch.
+        subscriptions: The subscriptions as sent in heartbeats.
+        windows: Returns the windows of the assigned queues.
+        consume_directly: Delivers a message ahead of all others and reports the outcome to a
+            callback. `None` for an ordered consumer.
     """
 
     group: str
@@ -60,21 +58,21 @@ class MemberView:
 
 
 class MemberAnswers:
-    """Answers for one member."""
+    """The request handlers of one group member."""
 
     def __init__(self, session: ClientSession, view: MemberView) -> None:
         self._session = session
         self._view = view
 
     def register(self) -> None:
-        """Makes the session hand these requests here."""
+        """Register the handlers with the session."""
         handlers = self._session.request_handlers
         handlers[RequestCode.GET_CONSUMER_RUNNING_INFO] = self._running_info
         handlers[RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT] = self._offsets
         handlers[RequestCode.CONSUME_MESSAGE_DIRECTLY] = self._consume
 
     def _running_info(self, connection: ClientConnection, command: Command) -> None:
-        """307: what this consumer holds."""
+        """Handle GET_CONSUMER_RUNNING_INFO: report settings, subscriptions and queues."""
         header = self._checked(connection, command, GetRunningInfoHeader)
         if header is None:
             return
@@ -95,7 +93,7 @@ class MemberAnswers:
         connection.reply(command, body=encode_running_info(info))
 
     def _offsets(self, connection: ClientConnection, command: Command) -> None:
-        """221: the offsets of a topic's queues as this consumer has them."""
+        """Handle GET_CONSUMER_STATUS_FROM_CLIENT: report the offsets of a topic's queues."""
         header = self._checked(connection, command, GetConsumerStatusHeader)
         if header is None:
             return
@@ -104,12 +102,12 @@ class MemberAnswers:
         connection.reply(command, body=encode_client_offsets(held))
 
     def _consume(self, connection: ClientConnection, command: Command) -> None:
-        """309: lets the consumer process one message out of turn; its offsets stay."""
+        """Handle CONSUME_MESSAGE_DIRECTLY: process one message without changing any offset."""
         header = self._checked(connection, command, ConsumeDirectlyHeader)
         if header is None:
             return
         if self._view.hand_over is None:
-            remark = "an ordered consumer takes no message out of turn"
+            remark = "an ordered consumer cannot consume a message directly"
             connection.reply(command, ResponseCode.SYSTEM_ERROR, remark=remark)
             return
         try:
@@ -133,7 +131,7 @@ class MemberAnswers:
         self._view.hand_over(window, message, ended)
 
     def _checked(self, connection: ClientConnection, command: Command, kind: type[_H]) -> _H | None:
-        """Returns a request's header, or answers it: it is malformed or meant for another group."""
+        """Return the header, or reject a request that is malformed or for another group."""
         remark = ""
         try:
             header = command.header(kind)
@@ -158,7 +156,7 @@ def _held(window: ProcessQueue) -> ProcessQueueInfo:
 
 
 def _stacks() -> str:
-    """Returns where every thread is."""
+    """Return the stack traces of all threads."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     parts = [
         f"{names.get(number, number)}\n{''.join(traceback.format_stack(frame))}"

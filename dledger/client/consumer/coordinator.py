@@ -1,7 +1,7 @@
-"""Reads a consumer group's share of its topics: rebalance, pull loops, commits.
+"""Group membership of a push consumer: joining, rebalancing, pulling and committing.
 
-The reader is the part of a push consumer below the forms of delivery. It runs on one loop; what
-it has read is handed out by its `deliveries`, to any thread.
+The coordinator runs on one event loop. It puts the pulled messages into a `DeliveryQueue`, from
+which any thread can take them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _CLOSE_DRAIN_S = 5.0
 
 
 class GroupReader:
-    """One member of a consumer group."""
+    """One member of a consumer group, with its background tasks."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class GroupReader:
         self._retry_topic = ""
         self._broker_redelivery: BrokerRedelivery | None = None
         if message_model is MessageModel.CLUSTERING and config.failed_messages == "broker":
-            if not ordered:  # what is retried elsewhere would lose its place
+            if not ordered:  # the retry topic would break the order
                 self._retry_topic = RETRY_PREFIX + group
                 version = max(entry.version for entry in subscriptions.values())
                 self._subscriptions[self._retry_topic] = subscribe(self._retry_topic, "*", version)
@@ -124,19 +124,22 @@ class GroupReader:
         )
 
     def __repr__(self) -> str:
-        return f"<GroupReader {self.group} queues={len(self._queues.windows)} {self.deliveries!r}>"
+        return (
+            f"<ConsumerCoordinator {self.group} queues={len(self._queues.windows)} "
+            f"{self.deliveries!r}>"
+        )
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Joins the group and begins to read. Needs no broker to be up yet.
+        """Join the group and start pulling. The brokers need not be running yet.
 
         Raises:
-            BrokerResponseError: A broker refuses a condition in SQL, or other members of the group
-                filter a topic in another way.
-            NotAdmittedError, NotPermittedError: A broker does not let the client in, or its user
-                lacks a right.
-            ConfigError: The file for the offsets of a broadcasting consumer cannot be used.
+            BrokerResponseError: A broker rejects an SQL filter, or other members of the group use a
+                different filter for a topic.
+            NotAdmittedError, NotPermittedError: Authentication failed, or the user lacks a
+                permission.
+            ConfigError: The offset file of a broadcasting consumer cannot be used.
         """
         self._beginnings.started()
         self.deliveries.start()
@@ -161,7 +164,7 @@ class GroupReader:
         check = check_agreement if is_shared else check_welcome
         await check(self._session, self.group, self._subscriptions.values())
         topics = [topic for topic in self._subscriptions if topic != self._retry_topic]
-        await self._beginnings.note(self._queues.offsets, topics)
+        await self._beginnings.record_end_offsets(self._queues.offsets, topics)
         if self._tracer is not None:
             self._tracer.start()
         self._tasks.spawn(self._rebalance.run(), f"rebalance {self.group}")
@@ -191,19 +194,20 @@ class GroupReader:
         return self._queues.windows
 
     def abandon(self) -> None:
-        """Lets go of the file for offsets, after a start that failed."""
+        """Release the offset file after a failed start."""
         self._queues.offsets.close()
 
     async def close(self, *, is_idle: bool = True) -> None:
-        """Stops reading and commits what is finished. The membership ends with the session.
+        """Stop pulling and commit the offsets. Membership ends when the session closes.
 
         Args:
-            is_idle: No handler runs any more: locks on queues with a message in hand can be given
-                back too.
+            is_idle: Whether all handlers have returned. If so, queues with an unacknowledged
+                message
+                are unlocked too.
         """
         self.deliveries.close()
         tasks = self._tasks.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)  # they may yet take a queue over
+        await asyncio.gather(*tasks, return_exceptions=True)  # a rebalance may still add a queue
         await self._queues.stop_reading()
         if self._broker_redelivery is not None:
             await self._broker_redelivery.drain(_CLOSE_DRAIN_S)
@@ -215,37 +219,38 @@ class GroupReader:
 
     @property
     def assignment(self) -> list[MessageQueue]:
-        """The queues this member holds now, sorted; without those of the group's retry topic."""
+        """The assigned queues, sorted, excluding those of the retry topic."""
         return sorted(queue for queue in self._queues.windows if queue.topic != self._retry_topic)
 
     @property
     def refusal(self) -> NotPermittedError | None:
-        """Why nothing is read, if this member's user has lost a right since it began."""
+        """The error that blocks pulling, if the user has lost a permission since the start."""
         return self._session.refusals.last
 
     @property
     def hindrance(self) -> DLedgerError | None:
-        """What keeps this member from taking its queues, as far as it is known."""
+        """The last error that prevented a rebalance, if any."""
         return self._rebalance.hindrance
 
-    def allow(self, messages_max: int) -> None:
-        """Reads at least so many messages of each queue ahead, if there are as many. Any thread."""
-        self._queues.allow(messages_max)
+    def raise_prefetch_limit(self, messages_max: int) -> None:
+        """Raise the prefetch limit of each queue to at least `messages_max`. Thread-safe."""
+        self._queues.raise_prefetch_limit(messages_max)
 
     async def wait_assigned(self, timeout_s: float) -> bool:
-        """Waits for the first share-out; `False` after the timeout."""
+        """Wait for the first rebalance; return `False` on timeout."""
         return await self._rebalance.wait_balanced(timeout_s)
 
     async def commit(self, *, timeout_s: float | None = None) -> None:
-        """Commits what is finished in all queues held.
+        """Commit the offsets of all assigned queues.
 
         Raises:
-            BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError: A
-                queue's offset could not be committed; the others were tried all the same.
+            BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError: The
+                commit
+                of a queue failed. The other queues were still attempted.
         """
         await self._queues.commit(timeout_s=timeout_s)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _lost(self, window: ProcessQueue) -> None:
         self._queues.forget(window)
@@ -260,7 +265,7 @@ class GroupReader:
         self._tasks.spawn(check(), f"check resets {self.group}")
 
     def _moved(self, _connection: ClientConnection, command: Command) -> None:
-        """A broker says, unasked, where the group is to go on."""
+        """Handle RESET_CONSUMER_CLIENT_OFFSET: restart the listed queues at their new offsets."""
         if command.ext.get("group") != self.group:
             return
         for queue, offset in decode_offset_table(command.body).items():

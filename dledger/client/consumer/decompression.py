@@ -1,4 +1,4 @@
-"""Bodies that are still compressed when a consumer reads them, and are inflated when needed."""
+"""Decompression of the bodies of received messages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ logger = logging.getLogger(__name__)
 
 
 def decode_messages(buffer: bytes, broker_name: str) -> list[ReceivedMessage]:
-    """Decodes the messages of a response; a corrupt compressed body stays as it is stored."""
+    """Decode and decompress the messages of a response; see `decompress_body`."""
     compressed: list[ReceivedMessage] = []
     messages = decode_run(buffer, broker_name=broker_name, packed=compressed)
     for message in compressed:
@@ -19,10 +19,10 @@ def decode_messages(buffer: bytes, broker_name: str) -> list[ReceivedMessage]:
 
 
 def open_body(message: ReceivedMessage) -> None:
-    """Inflates a message's body. One that is damaged stays as it is stored, with a warning.
+    """Decompress a body in place; log a warning and leave it unchanged if it is corrupt.
 
-    It must not hold up those behind it, and its consumer can tell best what it is: some clients
-    call bodies compressed that are not.
+    A corrupt message must not block its queue. The application may still be able to read it, since
+    some clients set the compressed flag on uncompressed bodies.
     """
     if not inflate(message):
         logger.warning(

@@ -1,12 +1,11 @@
-"""What was read and waits to be handed out, and how each message ends.
+"""The queue of pulled messages that wait for the application, and their outcomes.
 
-A delivery is a message that was given to somebody, and it has exactly one end: it is processed
-(`finish`), it could not be processed (`fail`), or it is given back untouched by an owner that
-went away. Only the first lets the group's offset move past it. All methods may be called from any
-thread: what was read lies in one deque, what is finished in another, and their single operations
-are atomic.
+Each delivery has exactly one outcome: the message is processed (`finish`), processing fails
+(`fail`), or its owner goes away (`requeue`). Only `finish` lets the group's offset advance past the
+message.
 
-One message that is given to somebody.
+Methods are thread-safe unless they say otherwise: ready and finished deliveries are kept in two
+deques, whose single operations are atomic.
 """
 
 from __future__ import annotations
@@ -33,37 +32,39 @@ logger = logging.getLogger(__name__)
 
 @dataclass(eq=False, slots=True)
 class Delivery:
-    """One message on its way to one owner, with the window that must hear of its end.
+    """One delivery of a message to one thread or task.
 
-    One that was handed over out of turn has `ended`, and only that is told. One that is traced has
-    `handed` while it is in hand.
+    Attributes:
+        window: The window that tracks the message's offset.
+        ended: Set for CONSUME_MESSAGE_DIRECTLY. It receives the outcome instead of the window.
+        handed: The trace record of an unacknowledged delivery, if tracing is on.
     """
 
     window: ProcessQueue
     message: ReceivedMessage
     ended: Ended | None = None
     handed: Handed | None = None
-    is_open: bool = False  # in somebody's hands: it still has its end before it
-    packed: tuple[bytes, int] | None = None  # body and flags as they lay in the line, if changed
+    is_open: bool = False  # delivered, and without an outcome yet
+    packed: tuple[bytes, int] | None = None  # the stored body and flags, if they may change
 
     @property
     def is_retry(self) -> bool:
-        """Whether the message has failed before, alone or in a batch. It then joins no batch."""
+        """Whether the message has failed before, alone or in a batch; it then joins no batch."""
         message = self.message
         return message.reconsume_times > 0 or message.queue_offset < self.window.singles_end
 
     def unpack(self) -> None:
-        """Inflates the body, which lay in the line as it is stored."""
+        """Decompress the body, keeping the stored form for a redelivery."""
         self.keep_body()
         open_body(self.message)
 
     def keep_body(self) -> None:
-        """Has the next delivery begin with the body as it is now, whatever becomes of it."""
+        """Save the body, so that later changes to it do not affect a redelivery."""
         if self.packed is None:
             self.packed = self.message.body, self.message.sys_flag
 
     def as_sent(self) -> ReceivedMessage:
-        """Returns the message with the body that its producer gave it."""
+        """Return the message with the body that the producer sent."""
         if self.packed is None:
             return self.message
         message = self.again().message
@@ -71,7 +72,7 @@ class Delivery:
         return message
 
     def again(self) -> Delivery:
-        """Returns the next delivery of the same message; nobody who had this one can end it."""
+        """Return a new delivery of the message, which this delivery's owner cannot complete."""
         message = self.message
         if self.packed is not None:
             body, sys_flag = self.packed
@@ -83,7 +84,16 @@ _COMPRESSED = int(MessageFlag.COMPRESSED)
 
 
 class Deliveries:
-    """Hands out the messages of one member."""
+    """The messages that a push consumer has pulled and not yet delivered.
+
+    Args:
+        ordered_buffer: The buffer of an ordered consumer.
+        lost: Called on the event loop with a window whose queue lock has expired.
+        check_resets: Called on the event loop after `resume`. Drops the windows whose offsets were
+            reset, then calls its argument.
+        local: The backoff for failed messages that stay in this consumer.
+        broker: Sends failed messages back to the broker. If `None`, they stay in this consumer.
+    """
 
     def __init__(
         self,
@@ -96,18 +106,6 @@ class Deliveries:
         broker: BrokerRedelivery | None,
         tracer: Tracer | None,
     ) -> None:
-        """Has nothing to hand out yet.
-
-        Args:
-            line: If ordered: what waits behind the message in hand.
-            lost: Told on the loop of a window that lost its lock.
-            check_resets: Called on the loop after `resume`. Drops the windows whose offsets were
-                reset, then calls its argument.
-            wall_ms: Tells the time.
-            local: How long a message waits that failed and stays here.
-            broker: Hands failed messages back; None if they stay here.
-            tracer: Writes down who had what, if wanted.
-        """
         self._line = line
         self._lost = lost
         self._check_resets = check_resets
@@ -122,39 +120,39 @@ class Deliveries:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopping = False
         self._paused = False
-        self._shut = False  # one of these: what handing out looks at
+        self._shut = False  # stopping or paused: one flag for the hot path
         self._reset_checks: deque[None] = deque()  # one per pending check; delivery waits for all
 
     def __repr__(self) -> str:
-        return f"<Deliveries ready={len(self._ready)} stopping={self._stopping}>"
+        return f"<DeliveryQueue ready={len(self._ready)} stopping={self._stopping}>"
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Belongs to the running loop from now on."""
+        """Bind the queue to the running event loop."""
         self._loop = asyncio.get_running_loop()
 
     def request_stop(self) -> None:
-        """Hands out no more messages from now on; wakes nobody, as `stop` does."""
+        """Stop delivery without waking the waiters; `stop` also wakes them."""
         self._stopping = self._shut = True
 
     def stop(self) -> None:
-        """Hands out no more: whoever waits is told that there is none. Loop only."""
+        """Stop delivery and wake all waiters. Call on the event loop."""
         self._stopping = self._shut = True
         self._something_ready.set()
 
     def pause(self) -> None:
-        """Hands out nothing until `resume`; whoever asks waits."""
+        """Suspend delivery until `resume`."""
         self._paused = self._shut = True
 
     def resume(self) -> None:
-        """Resumes delivery, after discarding prefetched messages that an offset reset skipped."""
+        """Resume delivery, after discarding prefetched messages that an offset reset skipped."""
         if self._paused and self._loop is not None:
             self._reset_checks.append(None)
             self._call_soon(self._check_resets, self._reset_check_done)
         self._paused = False
         self._shut = False
-        if self._stopping:  # since when, another thread knows
+        if self._stopping:  # another thread may have just set it
             self._shut = True
         self._call_soon(self._something_ready.set)
 
@@ -163,44 +161,44 @@ class Deliveries:
         self._something_ready.set()
 
     def close(self) -> None:
-        """Offers nothing again. Loop only."""
+        """Stop delivery and cancel the scheduled redeliveries. Call on the event loop."""
         self.stop()
         for timer in self._timers:
             timer.cancel()
 
     @property
     def is_stopping(self) -> bool:
-        """Whether no more messages are handed out."""
+        """Whether delivery has been stopped."""
         return self._stopping
 
     @property
     def is_paused(self) -> bool:
-        """Whether messages wait for `resume`."""
+        """Whether delivery is paused."""
         return self._paused
 
     @property
     def is_delivering(self) -> bool:
-        """Whether messages are handed out: not stopping, paused or checking for a reset."""
+        """Whether delivery is active: not stopping, paused or checking for a reset."""
         return not (self._shut or self._reset_checks)
 
     @property
     def unacknowledged(self) -> int:
-        """How many messages the program has let go of, and will still say what became of them."""
+        """The number of messages that await a manual `ack` or `nack`; always 0 here."""
         return 0
 
     def forget_open(self) -> None:
-        """Takes no more acknowledgements: nobody would commit them."""
+        """Ignore further manual acknowledgements, which could no longer be committed."""
 
     async def wait_acknowledged(self) -> None:
-        """Waits until that is none, or `hurry` is called."""
+        """Wait until `unacknowledged` is 0 or `abort_drain` is called."""
 
-    def hurry(self) -> None:
-        """Ends that waiting: nobody is left to say anything. Loop only."""
+    def abort_drain(self) -> None:
+        """Make `wait_acknowledged` return. Call on the event loop."""
 
-    # --- handing out --------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------
 
     def offer(self, window: ProcessQueue, messages: list[ReceivedMessage]) -> None:
-        """Puts what was read in line. Loop only."""
+        """Enqueue pulled messages. Call on the event loop."""
         deliveries = [Delivery(window, message) for message in messages]
         if self._line is not None:
             first = self._line.offer(window, deliveries)
@@ -210,16 +208,19 @@ class Deliveries:
             self._something_ready.set()
 
     def offer_first(self, window: ProcessQueue, message: ReceivedMessage, ended: Ended) -> None:
-        """Puts a message before all others, out of turn; `ended` is told of its end. Loop only."""
+        """Enqueue a message at the front and report its outcome to `ended`.
+
+        Call on the event loop.
+        """
         self._ready.appendleft(Delivery(window, message, ended))
         self._something_ready.set()
 
     def refuse(self, window: ProcessQueue, message: ReceivedMessage, reason: str) -> None:
-        """Has a message that was read fail without handing it out. Loop only."""
+        """Fail a pulled message without delivering it. Call on the event loop."""
         self._reject(Delivery(window, message), Rejection(reason=reason))
 
     def take_nowait(self) -> Delivery | None:
-        """Takes the next message, if one is there."""
+        """Return the next delivery, or `None` if there is none."""
         while not (self._shut or self._reset_checks):
             try:
                 delivery = self._ready.popleft()
@@ -238,7 +239,7 @@ class Deliveries:
         return None
 
     def take_behind(self, delivery: Delivery, count_max: int) -> list[Delivery]:
-        """Takes what waits in order behind a message in hand, to be processed with it."""
+        """Take up to `count_max` messages that follow `delivery` in an ordered queue."""
         found = [] if self._line is None else self._line.take_behind(delivery, count_max)
         for other in found:
             if self._tracer is not None:
@@ -249,7 +250,7 @@ class Deliveries:
         return found
 
     def put_behind(self, deliveries: list[Delivery]) -> None:
-        """Ends deliveries that were taken so: they come again in their order."""
+        """Requeue, in order, deliveries that came from `take_following`."""
         for delivery in deliveries:
             delivery.is_open = False
             self._note_end(delivery, success=False)
@@ -257,7 +258,7 @@ class Deliveries:
             self._line.put_behind([delivery.again() for delivery in deliveries])
 
     async def wait_ready(self, timeout_s: float | None = None) -> bool:
-        """Waits until a message may be there; `False` after the timeout or when stopping."""
+        """Wait until a message may be available; return `False` on timeout or when stopping."""
         try:
             async with asyncio.timeout(timeout_s):
                 while not (self.is_delivering and self._ready) and not self._stopping:
@@ -268,9 +269,9 @@ class Deliveries:
         return not self._stopping
 
     async def take(self, timeout_s: float | None = None) -> Delivery | None:
-        """Takes the next message, waiting for it; `None` after the timeout or when stopping.
+        """Wait for the next delivery; return `None` on timeout or when stopping.
 
-        Concurrency: safe to cancel: nothing is taken then.
+        Cancelling the call loses no message.
         """
         loop = asyncio.get_running_loop()
         deadline = None if timeout_s is None else loop.time() + timeout_s
@@ -282,10 +283,10 @@ class Deliveries:
             if not await self.wait_ready(left):
                 return None
 
-    # --- ends ---------------------------------------------------------------------------------
+    # --- outcomes -----------------------------------------------------------------------------
 
     def finish(self, delivery: Delivery) -> None:
-        """Ends a delivery: the message is processed, or was rejected by `nack`."""
+        """Acknowledge a message, or reject it if its `nack` was called."""
         if not delivery.is_open:
             return
         delivery.is_open = False
@@ -300,7 +301,7 @@ class Deliveries:
             self._settle(delivery)
 
     def finish_before(self, delivery: Delivery, following: Delivery) -> None:
-        """Ends a delivery: it is processed, and the one behind it is in the same hands."""
+        """Acknowledge a message of an ordered batch; `following` stays unacknowledged."""
         delivery.is_open = False
         self._note_end(delivery, success=True)
         if self._line is not None:
@@ -308,16 +309,17 @@ class Deliveries:
         self._finished.append(delivery)
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
-        """Ends a delivery: processing failed, and the message comes again later."""
+        """Fail a delivery, so that the message is redelivered later."""
         if delivery.is_open:
             delivery.is_open = False
             reason = Rejection(reason=_text(error))
             self._call_soon(self._reject, delivery, delivery.message.rejection or reason)
 
     def fail_silently(self, delivery: Delivery) -> None:
-        """Ends a delivery: an exception, of which no more is known, left the message behind.
+        """Fail a delivery whose loop was ended by an unknown exception.
 
-        It comes again here, soon. If that ends in the same way, it has failed as in a handler.
+        The first such failure causes a local redelivery. A further one is treated like the failure
+        of a handler.
         """
         self._retry(delivery, "its loop ended without `break`, probably by an exception")
 
@@ -326,7 +328,7 @@ class Deliveries:
         self._retry(delivery, "its iterator ended without `break`; commit() would acknowledge it")
 
     def give_back(self, delivery: Delivery) -> None:
-        """Ends a delivery: its owner has gone, and the message comes again at once."""
+        """Redeliver a message immediately, or reject it if its `nack` was called."""
         if not delivery.is_open:
             return
         delivery.is_open = False
@@ -341,7 +343,7 @@ class Deliveries:
         self._call_soon(self._something_ready.set)
 
     def apply_finished(self) -> None:
-        """Tells the windows which of their messages are finished. Loop only."""
+        """Mark the acknowledged messages as finished in their windows. Call on the event loop."""
         finished = self._finished
         now_ms = self._wall_ms()
         while finished:
@@ -349,7 +351,7 @@ class Deliveries:
             delivery.window.finished_ms = now_ms
             delivery.window.finish(delivery.message.queue_offset)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _note_end(self, delivery: Delivery, *, success: bool) -> None:
         if self._tracer is not None and delivery.handed is not None:
@@ -357,7 +359,7 @@ class Deliveries:
             delivery.handed = None
 
     def _settle(self, delivery: Delivery) -> None:
-        """Lets the group's offset move past a message."""
+        """Let the group's offset advance past a message."""
         self._finished.append(delivery)
         if self._line is not None:
             following = self._line.finish(delivery)
@@ -394,7 +396,7 @@ class Deliveries:
                 kept=lambda: self._offer_later(delivery, rejection),
             )
         elif rejection.dead_letter:
-            self._settle(delivery)  # nobody keeps dead letters for us
+            self._settle(delivery)  # no dead-letter queue without broker redelivery
         else:
             self._offer_later(delivery, rejection)
 
@@ -420,16 +422,16 @@ class Deliveries:
         self._something_ready.set()
 
     def _call_soon(self, callback: Callable[..., object], *args: object) -> None:
-        """Has a function called on the loop."""
+        """Schedule a callback on the event loop."""
         try:
             if self._loop is not None:
                 self._loop.call_soon_threadsafe(callback, *args)
-        except RuntimeError:  # the loop has been closed: nobody waits
+        except RuntimeError:  # the loop is closed
             return
 
 
 def _text(error: BaseException) -> str:
-    """Returns what an exception says, even if it cannot say it."""
+    """Describe an exception, even if its `__str__` raises."""
     try:
         return f"{type(error).__name__}: {error}"
     except Exception:

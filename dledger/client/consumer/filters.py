@@ -1,7 +1,7 @@
-"""Subscriptions: tags or a condition in SQL; what the broker is told and what we test ourselves.
+"""Parsing of tag and SQL filters, and client-side tag matching.
 
-Brokers compare 32-bit hashes only, so what arrives may carry another tag of the same hash; the
-client therefore tests the real string. SQL conditions are evaluated on the broker alone.
+Brokers compare only the 32-bit hashes of tags, so the client checks the tag itself to exclude
+collisions. SQL filters are evaluated only on the broker.
 """
 
 from __future__ import annotations
@@ -20,10 +20,14 @@ TAGS_MAX = 1024
 
 @dataclass(frozen=True, slots=True)
 class Sql:
-    """A condition on the properties of messages, such as `Sql("a > 5 AND b IS NOT NULL")`.
+    """An SQL92 filter on message properties, such as `Sql("a > 5 AND b IS NOT NULL")`.
 
-    Evaluated on the broker; the tag is the property `TAGS`. A message passes if the condition is
-    true: not if it is false or, because a property is missing or no number, unknown.
+    The broker evaluates the filter and delivers a message only if the result is true. A comparison
+    with a missing property is unknown, as is a numeric comparison with a property that is not a
+    number. The tag is available as the property `TAGS`.
+
+    Attributes:
+        expression: The condition, at most 4,096 characters long.
     """
 
     expression: str
@@ -31,12 +35,12 @@ class Sql:
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """What a consumer wants of a topic.
+    """A topic and its filter.
 
     Attributes:
-        expression: As sent to the broker: `*` or tags joined by ` || `.
-        tags: The tags wanted; empty means all.
-        version: Grows when a subscription is changed; brokers keep the newest.
+        expression: The filter as sent to the broker: `*`, tags joined by ` || `, or SQL.
+        tags: The accepted tags; empty accepts all.
+        version: Increases when the subscription changes; brokers keep the newest.
         expression_type: `TAG` or `SQL92`.
     """
 
@@ -48,19 +52,19 @@ class Subscription:
 
     @property
     def codes(self) -> tuple[int, ...]:
-        """Hashes of the tags as brokers compare them."""
+        """The hashes of the tags, as brokers compare them."""
         return tuple(java_hash(tag) for tag in self.tags)
 
     def matches(self, tag: str) -> bool:
-        """Whether a message with this tag is wanted."""
+        """Return whether the subscription accepts `tag`."""
         return not self.tags or tag in self.tags or trim(tag) in self.tags
 
 
 def subscribe_all(subscriptions: Mapping[str, str | Sql], version: int) -> dict[str, Subscription]:
-    """Parses what a consumer is given, by topic.
+    """Parse the `subscriptions` argument of a consumer.
 
     Raises:
-        ConfigError: It maps no topics to expressions. Otherwise as `subscribe`.
+        ConfigError: The argument is empty or not a mapping. See also `subscribe`.
     """
     if not isinstance(subscriptions, Mapping):
         rule = "must map topics to tags, such as {'orders': '*'}"
@@ -73,18 +77,18 @@ def subscribe_all(subscriptions: Mapping[str, str | Sql], version: int) -> dict[
 
 
 def subscribe(topic: str, expression: str | Sql, version: int) -> Subscription:
-    """Parses a tag expression such as `*` or `created || paid`, or takes a condition in SQL.
+    """Parse a tag expression, such as `*` or `created || paid`, or an SQL filter.
 
     Raises:
-        ConfigError: No text, an empty alternative, more than 1024 tags, or an empty or long
-            condition.
-        InvalidParameterError: The topic's name is not allowed.
+        ConfigError: The expression is not a string, has an empty tag or more than 1024 tags, or is
+            an SQL filter that is empty or too long.
+        InvalidParameterError: The topic name is invalid.
     """
     validate_topic(topic)
     if isinstance(expression, Sql):
         condition = expression.expression.strip()
         if not 0 < len(condition) <= SQL_LENGTH_MAX:
-            rule = f"a condition has 1 to {SQL_LENGTH_MAX} characters"
+            rule = f"an SQL filter must have 1 to {SQL_LENGTH_MAX} characters"
             raise ConfigError(f"subscriptions[{topic}]", condition[:100], rule)
         return Subscription(topic, condition, (), version, SQL)
     if not isinstance(expression, str):
@@ -99,5 +103,7 @@ def subscribe(topic: str, expression: str | Sql, version: int) -> Subscription:
     if MATCH_ALL in tags:
         return Subscription(topic, MATCH_ALL, (), version)
     if len(tags) > TAGS_MAX:
-        raise ConfigError(f"subscriptions[{topic}]", expression, f"at most {TAGS_MAX} tags")
+        raise ConfigError(
+            f"subscriptions[{topic}]", expression, (f"must have at most {TAGS_MAX} tags")
+        )
     return Subscription(topic, " || ".join(tags), tags, version)

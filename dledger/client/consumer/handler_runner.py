@@ -1,4 +1,4 @@
-"""The handlers of an asynchronous consumer: called with what was read, each in its turn."""
+"""Invocation of a push consumer's handlers and hooks."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ _D = TypeVar("_D", Delivery, Batch)
 
 
 class Source(Protocol[_D]):
-    """Where a handler's work comes from: `Deliveries`, or `Batches` of them."""
+    """A source of work for a handler: a `DeliveryQueue` or a batch collector."""
 
     def take_nowait(self) -> _D | None:
-        """Takes the next, if it is there."""
+        """Return the next item, or `None` if there is none."""
 
     async def take(self) -> _D | None:
-        """Takes the next, waiting for it; None if no more are handed out."""
+        """Wait for the next item; return `None` when the consumer stops."""
 
     def finish(self, delivery: _D, /) -> None:
-        """Ends one: it is processed."""
+        """Acknowledge an item."""
 
     def fail(self, delivery: _D, error: BaseException, /) -> None:
-        """Ends one: processing failed."""
+        """Fail an item, so that it is redelivered later."""
 
     def give_back(self, delivery: _D, /) -> None:
-        """Ends one that nobody has touched."""
+        """Return an unprocessed item for immediate redelivery."""
 
 
 def check_handled(source: Source[_D], delivery: _D, result: object) -> None:
-    """Refuses what says that a handler has not run; the delivery was not touched then.
+    """Requeue the delivery and raise if `result` shows that the handler's body did not run.
 
     Raises:
-        LocalProtocolError: (definite) The result is a coroutine that nobody awaits, say.
+        LocalProtocolError: (definite) The result is, for example, an unawaited coroutine.
     """
     try:
         check_ran(result, "the handler")
@@ -50,7 +50,7 @@ def check_handled(source: Source[_D], delivery: _D, result: object) -> None:
 
 
 class Hooked:
-    """The hooks of one consumer, around its handlers and what it hands out without one."""
+    """The hooks of one consumer, run around its handlers and before messages are returned."""
 
     def __init__(
         self,
@@ -67,26 +67,26 @@ class Hooked:
         self._group = group
 
     def __bool__(self) -> bool:
-        """Whether there are any."""
+        """Return whether any hooks are registered."""
         return bool(self._hooks)
 
     def call(self, handler: Callable[[Any], object], work: Delivery | Batch) -> object:
-        """Calls a plain handler within the hooks."""
+        """Call a synchronous handler inside the hooks."""
         with around(self._hooks, self._incoming(work, has_handler=True)):
             return handler(work.message)
-        return None  # a hook has taken the exception for its own
+        return None  # a hook suppressed the exception
 
     async def await_call(self, handler: Callable[[Any], object], work: Delivery | Batch) -> object:
-        """Calls a handler within the hooks, and waits for what it returns if that is possible."""
+        """Call a handler inside the hooks, and await its result if it is awaitable."""
         with around(self._hooks, self._incoming(work, has_handler=True)):
             result = handler(work.message)
             return await result if inspect.isawaitable(result) else result
         return None
 
     def hand_over(self, delivery: Delivery) -> bool:
-        """Runs the hooks for a message that is about to be given to the program.
+        """Run the hooks for a message that an iterator or `poll` is about to return.
 
-        `False` if one has failed: so has the message then, as in a handler.
+        If a hook raises, fail the delivery and return `False`.
         """
         try:
             with around(self._hooks, self._incoming(delivery, has_handler=False)):
@@ -112,7 +112,7 @@ class Hooked:
 
 
 class Handling:
-    """Calls handlers, and knows in which tasks they run. One loop."""
+    """The handler calls of an asyncio consumer, tracked by task. Not thread-safe."""
 
     def __init__(self, deliveries: Deliveries, failures: FailureLog, hooked: Hooked) -> None:
         self._deliveries = deliveries
@@ -121,24 +121,24 @@ class Handling:
         self._at_work: set[asyncio.Task[object] | None] = set()
         self._idle = asyncio.Event()
         self._idle.set()
-        self.misuse: LocalProtocolError | None = None  # why a handler did not run, if it did not
+        self.misuse: LocalProtocolError | None = None  # set if a handler's body did not run
 
     @property
     def is_here(self) -> bool:
-        """Whether it is a handler that asks."""
+        """Whether the current task is running a handler."""
         return asyncio.current_task() in self._at_work
 
     @property
     def is_idle(self) -> bool:
-        """Whether no handler runs."""
+        """Whether no handler is running."""
         return not self._at_work
 
     async def wait_idle(self) -> None:
-        """Waits until no handler runs."""
+        """Wait until no handler is running."""
         await self._idle.wait()
 
     async def work(self, handler: Callable[[Any], object], source: Source[_D]) -> None:
-        """Calls a handler with one delivery after the other until no more are handed out."""
+        """Call `handler` with each item of `source` until the consumer stops."""
         me = asyncio.current_task()
         at_work, hooked = self._at_work, self._hooked if self._hooked else None
         while delivery := source.take_nowait() or await source.take():
@@ -158,7 +158,7 @@ class Handling:
                 self._failures.note(delivery.message, error)
                 source.fail(delivery, error)
             else:
-                if result is None:  # nearly always
+                if result is None:  # the common case
                     source.finish(delivery)
                 else:
                     self._finish(delivery, result, source)
@@ -168,7 +168,7 @@ class Handling:
                     self._idle.set()
 
     def _finish(self, delivery: _D, result: object, source: Source[_D]) -> None:
-        """Ends a delivery whose handler has returned, unless that shows that it did not run."""
+        """Acknowledge a delivery, or stop the consumer if the handler's body did not run."""
         try:
             check_ran(result, "the handler")
         except LocalProtocolError as error:
@@ -180,7 +180,7 @@ class Handling:
 
 
 def _is_failure(error: BaseException, task: asyncio.Task[object] | None) -> bool:
-    """Whether a handler's exception is about its message, not about the end of all."""
+    """Return whether an exception fails only the message, rather than ending the task."""
     if isinstance(error, asyncio.CancelledError):
         return task is not None and not task.cancelling()
     return isinstance(error, Exception)

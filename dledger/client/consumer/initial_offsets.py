@@ -1,10 +1,11 @@
-"""Where a group begins in queues of which it never committed an offset.
+"""The initial offset of a consumer group in a queue without a committed offset.
 
-"Latest" means: with what is sent after `start` has returned. So a member that starts notes where
-the queues end, for the whole group, before it reads any. Of queues that it cannot ask about then
-(the topic does not exist yet, nobody leads their brokers) it finds the place later, by the time at
-which it started. That is reckoned from what the leader's clock says when it is asked, so that the
-clocks of clients do not matter.
+`ConsumeFrom.LATEST` covers every message sent after `start` has returned. A starting member
+therefore commits the end offsets of all queues, for the whole group, before it pulls any.
+
+A queue may be unavailable at that point, because its topic does not exist yet or its broker group
+has no leader. The member then looks the offset up later by its own start time. It derives that time
+from the leader's clock, so that client clock skew has no effect.
 """
 
 from __future__ import annotations
@@ -26,57 +27,53 @@ from dledger.model import ConsumeFrom, MessageQueue
 logger = logging.getLogger(__name__)
 
 _NOTE_S: Final = 3.0
-# How far our clock may be ahead of a broker's that does not say what time it is.
+# The assumed lead of our clock over that of a broker that does not report its time.
 _SKEW_MS: Final = 2000
 
 
 class _Moment(NamedTuple):
-    """A time on the loop's clock, and on our own wall clock."""
+    """A point in time on both the event loop's clock and the wall clock."""
 
     loop_s: float
     wall_ms: int
 
 
 class Beginnings:
-    """The beginnings of one group, as one member sees them. One loop."""
+    """The initial offsets of a consumer group, as one member determines them. Not thread-safe.
+
+    Args:
+        timestamp_ms: The time for `ConsumeFrom.TIMESTAMP`, in milliseconds since the epoch.
+    """
 
     def __init__(
         self, session: ClientSession, group: str, consume_from: ConsumeFrom, timestamp_ms: int
     ) -> None:
-        """Knows none yet.
-
-        Args:
-            session: For questions to brokers.
-            group: The consumer group.
-            consume_from: Where it begins.
-            timestamp_ms: For `ConsumeFrom.TIMESTAMP`, in ms since the epoch.
-        """
         self._session = session
         self._group = group
         self._consume_from = consume_from
         self._timestamp_ms = timestamp_ms
         self._started: _Moment | None = None
-        self._subscribed: dict[str, _Moment] = {}  # by topic, if later than the start
+        self._subscribed: dict[str, _Moment] = {}  # topics subscribed after the start
         self._ends: dict[MessageQueue, int] = {}
-        self._begun: set[MessageQueue] = set()  # where the group is known to have an offset
+        self._begun: set[MessageQueue] = set()  # queues known to have a committed offset
 
     def started(self) -> None:
-        """Notes that the member starts now; only the first time counts."""
+        """Record the start time of the member. Only the first call has an effect."""
         self._started = self._started or self._now()
 
     async def subscribed(self, offsets: Offsets, topic: str) -> None:
-        """Notes that the member wants one more topic from now on."""
+        """Record that the member subscribes to another topic now."""
         self._subscribed[topic] = self._now()
-        await self.note(offsets, [topic])
+        await self.record_end_offsets(offsets, [topic])
 
     def _now(self) -> _Moment:
         return _Moment(asyncio.get_running_loop().time(), self._session.wall_ms())
 
-    async def note(self, offsets: Offsets, topics: Iterable[str]) -> None:
-        """Commits the present ends of queues without an offset, if that is where the group begins.
+    async def record_end_offsets(self, offsets: Offsets, topics: Iterable[str]) -> None:
+        """For `LATEST`, commit the end offset of each queue that has no committed offset.
 
-        Also of those that other members will read, who may start later. What cannot be asked now is
-        left out.
+        This includes the queues of other members, which may start later. Unreachable queues are
+        skipped.
         """
         self.started()
         if self._consume_from is not ConsumeFrom.LATEST:
@@ -96,11 +93,13 @@ class Beginnings:
                 )
                 await offsets.flush()
         except TimeoutError:
-            logger.info("the ends of some queues are unknown group=%s", self._group)
+            logger.info("timed out recording the end offsets of some queues group=%s", self._group)
             return
         for queue, error in zip(queues, results, strict=True):
             if error is not None:
-                logger.info("end of a queue not noted queue=%s error=%s", queue, error)
+                logger.info(
+                    "cannot record the end offset of a queue queue=%s error=%s", queue, error
+                )
 
     async def _note(self, offsets: Offsets, queue: MessageQueue) -> None:
         if await offsets.committed(self._group, queue) is None:
@@ -108,18 +107,19 @@ class Beginnings:
             await offsets.commit(self._group, queue, end, only=ONLY_FIRST)
 
     async def begin(self, offsets: Offsets, queue: MessageQueue, *, is_whole: bool = False) -> int:
-        """Returns where the group is in a queue; if it was never there, commits where it begins.
+        """Return the group's offset in a queue, first committing the initial offset if it has none.
 
-        Or a member that begins at the end, and dies before it has read anything, would begin at a
-        later end next time and skip what came between.
+        Without that commit, a member that starts at the end and crashes before consuming anything
+        would restart at a later end and skip the messages in between.
 
         Args:
-            offsets: Where the group's are kept.
-            queue: The queue.
-            is_whole: All of it is for the group, wherever that begins elsewhere.
+            offsets: The group's offset store.
+            queue: The queue to look up.
+            is_whole: Start at the oldest message, regardless of `consume_from`.
 
         Raises:
-            DLedgerError: It is not known, or not certainly committed.
+            DLedgerError: The offset could not be read, or the commit failed or has an unknown
+                outcome.
         """
         known = await offsets.committed(self._group, queue)
         if known is not None:
@@ -127,19 +127,19 @@ class Beginnings:
         first = await (offsets.minimum(queue) if is_whole else self.first(offsets, queue))
         await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
         await offsets.flush()
-        known = await offsets.committed(self._group, queue)  # another member may have been first
+        known = await offsets.committed(self._group, queue)  # another member may have won
         return first if known is None else known
 
     async def begin_all(
         self, offsets: Offsets, queues: Iterable[MessageQueue], timeout_s: float
     ) -> None:
-        """Sees to it that the group has an offset in queues where it begins at the end.
+        """For `LATEST`, ensure that the group has a committed offset in each of `queues`.
 
-        For who pops: there the broker decides for groups without one, and lets them have all of a
-        queue that is young.
+        Call this before a pop. Otherwise the broker chooses the initial offset, and it starts at
+        the first message of a queue that was created recently.
 
         Raises:
-            DLedgerError: Somewhere it has not, or not certainly, or nobody answers in time.
+            DLedgerError: A commit failed, has an unknown outcome or timed out.
         """
         if self._consume_from is not ConsumeFrom.LATEST:
             return
@@ -150,21 +150,23 @@ class Beginnings:
                     [partial(self.begin, offsets, queue) for queue in fresh]
                 )
         except TimeoutError as error:
-            raise RequestTimeoutError(f"cannot find out where {self._group} begins") from error
+            raise RequestTimeoutError(
+                f"timed out determining the initial offsets of group {self._group}"
+            ) from error
         for queue, result in zip(fresh, results, strict=True):
             if isinstance(result, DLedgerError):
                 raise result
             self._begun.add(queue)
 
     async def first(self, offsets: Offsets, queue: MessageQueue) -> int:
-        """Returns where a group begins that never committed anything. Errors as `Offsets`."""
+        """Return the initial offset of a queue. See `Offsets` for the errors."""
         if self._consume_from is not ConsumeFrom.LATEST:
             return await offsets.first(queue, self._consume_from, self._timestamp_ms)
         end = self._ends.get(queue)
         return await self._end_at_start(offsets, queue) if end is None else end
 
     async def _end_at_start(self, offsets: Offsets, queue: MessageQueue) -> int:
-        """Returns where a queue ended when this member started; 0 if there was none."""
+        """Return the end offset of a queue at the time this member started or subscribed."""
         end, leader_ms = await offsets.end(queue)
         start = self._subscribed.get(queue.topic, self._started)
         if start is None or not end:

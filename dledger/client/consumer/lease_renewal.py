@@ -1,8 +1,8 @@
-"""Messages that a worker has: kept from others while it lives, and settled without waiting for it.
+"""Lease renewal and background acknowledgement for Celery and Taskiq workers.
 
-A message is out for a short time only, which is prolonged again and again while this process runs:
-so tasks may take as long as they like, and those of a dead worker come again soon. Its receipt
-handle changes with each prolongation; what concerns one message therefore happens one at a time.
+A message is leased for a short time, and the lease is renewed for as long as the process runs.
+Tasks can therefore take any length of time, while those of a dead worker are soon redelivered. Each
+renewal changes the receipt handle, so the operations on one message are serialized.
 """
 
 from __future__ import annotations
@@ -23,89 +23,91 @@ logger = logging.getLogger(__name__)
 
 PATIENCE_S: Final = 0.1
 _MANY: Final = 8
-_RENEWALS: Final = 3  # in the time for which a message is out
+_RENEWALS: Final = 3  # per lease duration
 _PATIENCE_S: Final = 60.0
 _PAUSE_S: Final = 0.5
 _LATE_MAX: Final = 4096
 
 
 class Receiver(Protocol):
-    """What gave a message; `AsyncSimpleConsumer` is one."""
+    """The consumer that received a message, such as an `AsyncSimpleConsumer`."""
 
     @property
     def group(self) -> str:
-        """The consumer group that got it: another one may get the same message."""
+        """The consumer group. Other groups may receive the same message."""
         ...
 
     async def ack(self, message: ReceivedMessage) -> None:
-        """Says that it is processed."""
+        """Acknowledge a message."""
         ...
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], *, patience_s: float
     ) -> list[DLedgerError | None]:
-        """Says that of several; returns for each what `ack` would raise, or None."""
+        """Acknowledge several messages; return the error, or `None`, for each."""
         ...
 
     async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
-        """Makes it a dead letter."""
+        """Move a message to the dead-letter queue."""
         ...
 
     async def change_invisible_duration(self, message: ReceivedMessage, seconds: float) -> None:
-        """Sets for how long it is out."""
+        """Set the remaining duration of a message's lease."""
         ...
 
 
 class Ending(Enum):
-    """What becomes of a message."""
+    """The way in which a lease ends."""
 
     DONE = "acknowledged"
-    AGAIN = "given back"
-    DEAD = "made a dead letter"
+    AGAIN = "requeued"
+    DEAD = "dead-lettered"
 
 
-# What a message is known by when it comes again: consumer group, broker group, physical offset, id.
+# Identifies a message across redeliveries: consumer group, broker group, physical offset, id.
 Place: TypeAlias = tuple[str, str, int, str]
 
 
 class Held:
-    """One message that is out."""
+    """The lease on one message."""
 
-    __slots__ = ("due_s", "ended", "ending", "lock", "message", "place", "receiver")
+    __slots__ = ("due_s", "ended", "ending", "key", "lock", "message", "receiver")
 
     def __init__(self, receiver: Receiver, message: ReceivedMessage, due_s: float) -> None:
         self.receiver = receiver
         self.message = message
-        self.place = place_of(receiver.group, message)
-        self.due_s = due_s  # when it is to be prolonged
+        self.key = place_of(receiver.group, message)
+        self.due_s = due_s  # time of the next renewal
         self.ending: Ending | None = None
-        self.ended = asyncio.Event()  # the broker knows, or will not
+        self.ended = asyncio.Event()  # set once the broker is notified, or that has failed
         self.lock = asyncio.Lock()
 
     @property
     def is_ending(self) -> bool:
-        """Whether it was let go of."""
+        """Whether a disposition has been chosen."""
         return self.ending is not None
 
 
 def place_of(group: str, message: ReceivedMessage) -> Place:
-    """Returns what does not change when a message comes to a group again."""
+    """Return the key that identifies a message across redeliveries to `group`."""
     return group, message.broker_name, message.physical_offset, message.message_id
 
 
 class Holds:
-    """What one consumer holds. Loop only.
+    """The leases of one consumer. Use on the event loop only.
 
-    When a leader dies at the wrong moment, it is not known whether a message was prolonged, and its
-    handle may be lost. Then it comes again while its task still runs, or has ended: if it comes
-    here, it is recognised, and the task does not run twice.
+    If a leader fails during a renewal, the outcome is unknown and the new receipt handle may be
+    lost. The message is then redelivered although its task is running or has finished. If this
+    consumer receives it, the duplicate is detected and the task does not run twice.
+
+    Args:
+        lease_s: The lease duration, which bounds the redelivery delay after this process dies.
     """
 
     def __init__(self, lease_s: float) -> None:
-        """Holds nothing; `lease_s`: how long messages stay out after this process has died."""
         self._lease_s = lease_s
         self._held: dict[Place, Held] = {}
-        self._late: dict[Place, None] = {}  # done, but the broker does not know it
+        self._late: dict[Place, None] = {}  # processed, but the ack came too late
         self._endings = TaskSet()
         self._renewing: asyncio.Task[None] | None = None
 
@@ -113,40 +115,41 @@ class Holds:
         return len(self._held)
 
     def add(self, receiver: Receiver, message: ReceivedMessage) -> Held | None:
-        """Holds a message that was just received for the length of the lease.
+        """Start renewing the lease on a message that was just received.
 
         Returns:
-            What names it from now on; None if its task runs already, or has ended.
+            The lease, or `None` if the message's task is already running or has finished.
         """
         loop = asyncio.get_running_loop()
         held = Held(receiver, message, loop.time() + self._lease_s / _RENEWALS)
-        known = self._held.get(held.place)
+        known = self._held.get(held.key)
         if known is not None and known.ending in (None, Ending.DONE):
             known.message, known.due_s = message, held.due_s
             return None
-        self._held[held.place] = held
+        self._held[held.key] = held
         if self._renewing is None:
-            self._renewing = loop.create_task(self._renew_all(), name="messages held")
-        if held.place in self._late:
+            self._renewing = loop.create_task(self._renew_all(), name="lease renewal")
+        if held.key in self._late:
             self.end(held, Ending.DONE)
             return None
         return held
 
     def end(self, held: Held, ending: Ending) -> None:
-        """Lets go of a message; the broker hears of it soon. Twice does nothing."""
+        """End a lease and notify the broker in the background. Only the first call counts."""
         if held.ending is None:
             held.ending = ending
             self._endings.spawn(self._end(held, ending), f"message {ending.value}")
 
     def end_processed(self, found: Iterable[Held]) -> None:
-        """Lets go of messages that are processed, as `end` does; the brokers hear of all at once.
+        """Acknowledge several messages in the background, with one call per receiver.
 
-        A task for each would cost more than all the rest of what a quick task needs here. Of many
-        at once the brokers may gather more, since nobody waits for so quick a worker.
+        An asyncio task per message would dominate the cost of short Celery tasks. For a large batch
+        the broker may linger to combine it with others, since a fast worker does not wait for the
+        result.
         """
         together: dict[Receiver, list[Held]] = {}
         for held in found:
-            if held.lock.locked():  # it is being prolonged
+            if held.lock.locked():  # a renewal is in flight
                 self.end(held, Ending.DONE)
             elif held.ending is None:
                 held.ending = Ending.DONE
@@ -155,28 +158,28 @@ class Holds:
             self._endings.spawn(self._end_together(receiver, batch), "messages acknowledged")
 
     async def acknowledge(self, held: Held, ending: Ending = Ending.DONE) -> None:
-        """Settles a message as `end` does, and waits until the broker knows."""
+        """End a lease as `end` does, and wait until the broker has been notified."""
         self.end(held, ending)
         await held.ended.wait()
 
     def forget(self, held: Held) -> None:
-        """Prolongs a message no more, so that it comes again after its lease."""
+        """Stop renewing a lease, so that the message is redelivered when it expires."""
         if held.ending is None:
             held.ending = Ending.AGAIN
             self._drop(held)
 
     def _drop(self, held: Held) -> None:
-        if self._held.get(held.place) is held:
-            del self._held[held.place]
+        if self._held.get(held.key) is held:
+            del self._held[held.key]
         held.ended.set()
 
     async def settle(self) -> None:
-        """Waits until the broker knows what was let go of so far."""
+        """Wait until the broker has been notified of every lease ended so far."""
         while any(held.ending is not None for held in self._held.values()):
             await self._endings.drain(_PAUSE_S)
 
     async def close(self, timeout_s: float) -> None:
-        """Gives back what is held, and waits until the broker knows of every ending."""
+        """Requeue all leased messages and wait up to `timeout_s` for the pending requests."""
         for held in list(self._held.values()):
             self.end(held, Ending.AGAIN)
         await self._endings.drain(timeout_s)
@@ -189,10 +192,10 @@ class Holds:
         try:
             async with held.lock:
                 await self._tell(held, ending)
-            self._late.pop(held.place, None)
+            self._late.pop(held.key, None)
         except ReceiptHandleError:
             if ending is Ending.DONE:
-                self._late[held.place] = None
+                self._late[held.key] = None
                 if len(self._late) > _LATE_MAX:
                     del self._late[next(iter(self._late))]
                 text = (
@@ -200,7 +203,7 @@ class Holds:
                 )
                 logger.warning(text, held.message.topic, held.message.message_id)
         except DLedgerError as error:
-            text = "not %s, the task runs again: topic=%s id=%s error=%s"
+            text = "message not %s, its task will run again: topic=%s id=%s error=%s"
             logger.warning(text, ending.value, held.message.topic, held.message.message_id, error)
         finally:
             self._drop(held)
@@ -212,17 +215,17 @@ class Holds:
             messages = [held.message for held in batch]
             errors = await receiver.ack_all(messages, patience_s=patience_s)
             for held, error in zip(batch, errors, strict=True):
-                if error is not None:  # it is told alone, until the broker knows
+                if error is not None:  # retry it individually
                     left.discard(held)
                     self._endings.spawn(self._end(held, Ending.DONE), "message acknowledged")
                 else:
-                    self._late.pop(held.place, None)
+                    self._late.pop(held.key, None)
         finally:
             for held in left:
                 self._drop(held)
 
     async def _tell(self, held: Held, ending: Ending) -> None:
-        """Tells the broker what becomes of a message, until it knows."""
+        """Send a message's disposition to the broker, retrying after transient errors."""
         loop = asyncio.get_running_loop()
         give_up = loop.time() + _PATIENCE_S
         while True:
@@ -238,7 +241,7 @@ class Holds:
             except ReceiptHandleError:
                 if message is held.message:
                     raise
-                continue  # it has come again meanwhile
+                continue  # a redelivery brought a new handle
             except DLedgerError as error:
                 if is_lasting(error) or loop.time() >= give_up:
                     raise
@@ -254,11 +257,11 @@ class Holds:
             ]
             for held in due:
                 held.due_s = now_s + self._lease_s / _RENEWALS
-                self._endings.spawn(self._renew(held), "message kept")
+                self._endings.spawn(self._renew(held), "renew lease")
 
     async def _renew(self, held: Held) -> None:
         if held.lock.locked():
-            return  # the last time is still under way, or it ends
+            return  # a renewal or the final request is in flight
         async with held.lock:
             message = held.message
             if held.ending is not None:
@@ -267,10 +270,10 @@ class Holds:
                 await held.receiver.change_invisible_duration(message, self._lease_s)
             except ReceiptHandleError:
                 if message is not held.message:
-                    return  # it has come again meanwhile
-                text = "no longer held, another worker may run the task, too: topic=%s id=%s"
+                    return  # a redelivery brought a new handle
+                text = "lease lost, another worker may also run the task: topic=%s id=%s"
                 logger.warning(text, message.topic, message.message_id)
                 held.due_s = math.inf
             except DLedgerError as error:
-                logger.debug("not prolonged id=%s error=%s", message.message_id, error)
-                held.due_s = 0.0  # at the next look
+                logger.debug("lease renewal failed id=%s error=%s", message.message_id, error)
+                held.due_s = 0.0  # retry at the next check

@@ -1,17 +1,21 @@
-"""Offsets of a broadcasting consumer: in a file of its own, for nobody shares its messages.
+"""The local offset file of a broadcasting consumer.
 
-The file belongs to one consumer at a time, which locks another file beside it. A second consumer
-of the same group on the same machine takes the next number. A `client_id` in the session's settings
-makes the name certain. Without one nobody can tell, after a restart, whose file was whose: so
-consumers that lived at the same time all go on where the slowest of them was. What the others had
-read since then comes to them again, and nobody misses anything.
+A consumer owns its file by locking a `.lock` file next to it. Further consumers of the same group
+on the same machine use numbered files. A `client_id` in the session settings gives the consumer a
+file name of its own.
+
+Without a `client_id`, a restarted consumer cannot tell which file was its own. Consumers that ran
+at the same time therefore all resume from the lowest of their offsets. Some may receive duplicates,
+but none misses a message.
+
+The file format is:
 
     {"version": 1, "since_ms": 1000, "until_ms": 5000,
      "offsets": [{"topic": "t", "broker": "broker-a", "queue": 0, "offset": 42}, …]}
 
-`since_ms` and `until_ms` say when the file's last owner lived, to a few seconds.
+`since_ms` and `until_ms` give the lifetime of the last owner, to within about ten seconds.
 
-Durability: written to a new file which then takes the old one's place. Survives the process.
+Durability: the file is replaced atomically and survives a crash of the process.
 """
 
 from __future__ import annotations
@@ -54,26 +58,26 @@ class _File(msgspec.Struct):
     until_ms: int = 0
 
     def lived_with(self, other: _File) -> bool:
-        """Whether the last owners of two files lived at the same time."""
+        """Return whether the last owners of the two files ran at the same time."""
         known = min(self.since_ms, other.since_ms) > 0
         return known and self.since_ms <= other.until_ms and other.since_ms <= self.until_ms
 
 
 class LocalOffsets(Offsets):
-    """Keeps a group's offsets in a local file; asks the brokers only for bounds."""
+    """An offset store in a local file. Only the bounds of queues come from the brokers."""
 
     are_shared = False
 
     def __init__(self, session: ClientSession, directory: Path, name: str) -> None:
-        """Takes the first free file of that name.
+        """Lock and read the first free file for `name`.
 
         Args:
-            session: For questions to brokers, and for the time.
-            directory: Where the files are; created if missing.
-            name: The group, and what tells this consumer from others on the machine.
+            session: Provides the broker connections and the clock.
+            directory: The directory of the files; created if missing.
+            name: The consumer group, prefixed with the client id if there is one.
 
         Raises:
-            ConfigError: The directory or file cannot be used, or all files are taken.
+            ConfigError: The directory or file cannot be used, or all files are in use.
         """
         super().__init__(session)
         stem = _UNSAFE.sub("_", name)
@@ -83,7 +87,7 @@ class LocalOffsets(Offsets):
         try:
             make_folder(directory)
             with open_private(directory / f"{stem}.turn", "ab") as turn:
-                fcntl.flock(turn, fcntl.LOCK_EX)  # one at a time looks for its file
+                fcntl.flock(turn, fcntl.LOCK_EX)  # consumers choose their files one at a time
                 self._path, self._lock = _take(directory, stem)
                 try:
                     self._offsets = _take_up(directory, stem, self._path)
@@ -96,11 +100,11 @@ class LocalOffsets(Offsets):
 
     @property
     def path(self) -> Path:
-        """The file."""
+        """The path of the offset file."""
         return self._path
 
     async def committed(self, group: str, queue: MessageQueue) -> int | None:
-        """Returns the next offset this consumer will read; `None` if it never committed one."""
+        """Return the committed offset of a queue, or `None` if there is none."""
         return self._offsets.get(queue)
 
     async def commit(
@@ -112,13 +116,13 @@ class LocalOffsets(Offsets):
         timeout_s: float | None = None,
         only: str = "",
     ) -> None:
-        """Sets the next offset this consumer will read; `flush` writes it."""
+        """Set the offset of a queue in memory; `flush` writes it."""
         if self._offsets.get(queue) != offset:
             self._offsets[queue] = offset
             self._dirty = True
 
     async def flush(self) -> None:
-        """Writes what was committed, and now and then that its owner lives.
+        """Write the file if an offset has changed or `until_ms` is due for an update.
 
         Raises:
             ConfigError: The file cannot be written.
@@ -130,7 +134,7 @@ class LocalOffsets(Offsets):
                 raise ConfigError("offset_directory", str(self._path), str(error)) from error
 
     def close(self) -> None:
-        """Leaves the file to the next one."""
+        """Unlock the file."""
         self._lock.close()
 
     def _write(self) -> None:
@@ -142,7 +146,7 @@ class LocalOffsets(Offsets):
 def open_local_offsets(
     session: ClientSession, group: str, config: PushConsumerConfig
 ) -> LocalOffsets:
-    """Returns the offsets of a broadcasting consumer as its settings say.
+    """Open the offset file of a broadcasting consumer.
 
     Raises:
         ConfigError: The directory or file cannot be used.
@@ -154,7 +158,7 @@ def open_local_offsets(
 
 
 def _files(directory: Path, name: str) -> Iterator[Path]:
-    """Yields the files of a name, whether or not they exist."""
+    """Yield the candidate paths for `name`, whether or not they exist."""
     yield directory / f"{name}.json"
     for number in range(2, _FILES_MAX + 1):
         yield directory / f"{name}.{number}.json"
@@ -165,11 +169,13 @@ def _take(directory: Path, name: str) -> tuple[Path, IO[bytes]]:
         lock = _lock(path)
         if lock is not None:
             return path, lock
-    raise ConfigError("offset_directory", str(directory), f"{_FILES_MAX} files of {name} are taken")
+    raise ConfigError(
+        "offset_directory", str(directory), (f"all {_FILES_MAX} offset files of {name} are in use")
+    )
 
 
 def _lock(path: Path) -> IO[bytes] | None:
-    """Locks a file by the one beside it; returns `None` if it belongs to somebody."""
+    """Lock an offset file; return `None` if another consumer owns it."""
     lock = open_private(path.with_suffix(".lock"), "ab")
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -182,10 +188,10 @@ def _lock(path: Path) -> IO[bytes] | None:
 
 
 def _take_up(directory: Path, name: str, path: Path) -> dict[MessageQueue, int]:
-    """Returns where the new owner of a file goes on.
+    """Return the offsets at which the new owner of a file resumes.
 
-    If its last owner did not live alone, the files of the others that nobody has now are set to the
-    same offsets.
+    These are the minimum over the file and all unowned files whose owners ran at the same time.
+    Those other files are rewritten with the same offsets.
     """
     mine = _read(path)
     offsets = _offsets(mine)
@@ -194,7 +200,7 @@ def _take_up(directory: Path, name: str, path: Path) -> dict[MessageQueue, int]:
         if other == path or not other.exists() or (lock := _lock(other)) is None:
             continue
         lock.close()
-        with contextlib.suppress(ConfigError):  # whoever takes a damaged one is told
+        with contextlib.suppress(ConfigError):  # a corrupt file is reported to its next owner
             content = _read(other)
             if content.lived_with(mine):
                 left.append((other, content))
@@ -217,7 +223,11 @@ def _read(path: Path) -> _File:
         rule = f"is not an offset file, move it away: {error}"
         raise ConfigError("offset_directory", str(path), rule) from error
     if content.version != 1:
-        raise ConfigError("offset_directory", str(path), f"is of version {content.version}")
+        raise ConfigError(
+            "offset_directory",
+            str(path),
+            (f"has unsupported format version {content.version}: expected 1"),
+        )
     return content
 
 

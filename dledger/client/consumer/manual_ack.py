@@ -1,4 +1,4 @@
-"""Messages that are processed when the program says so, from wherever it likes."""
+"""Manual acknowledgement for a push consumer with `manual_ack=True`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ _Key = tuple[str, int, int, int, bool]
 
 
 class AcknowledgedDeliveries(Deliveries):
-    """Hands out messages and waits for `ack` or `nack` of each.
+    """A delivery queue in which only an explicit `ack` acknowledges a message.
 
-    Where one would count as processed by itself (its handler returns, the next one is asked for) it
-    is only let go of, and stays open. All other ends are as ever: a failure, a thread that ends.
+    When a handler returns or the next message is requested, the delivery stays open until `ack` or
+    `nack`. Failures and exiting threads cause a redelivery as usual.
     """
 
     def __init__(self, **arguments: Any) -> None:
-        """Has nothing to hand out yet. Arguments as `Deliveries`."""
         super().__init__(**arguments)
         self._open: dict[_Key, Delivery] = {}
         self._let_go: dict[_Key, None] = {}
@@ -29,36 +28,36 @@ class AcknowledgedDeliveries(Deliveries):
 
     @property
     def unacknowledged(self) -> int:
-        """How many messages the program has let go of, and will still say what became of them."""
+        """The number of messages that have left their handler or loop and await `ack` or `nack`."""
         return len(self._let_go)
 
     def forget_open(self) -> None:
-        """Takes no more acknowledgements: nobody would commit them."""
+        """Ignore further acknowledgements, which could no longer be committed."""
         self._open.clear()
         self._let_go.clear()
 
     async def wait_acknowledged(self) -> None:
-        """Waits until that is none, or `hurry` is called."""
+        """Wait until `unacknowledged` is 0 or `abort_drain` is called."""
         while self._let_go and not self._hurries:
             self._changed.clear()
             if self._let_go:
                 await self._changed.wait()
 
-    def hurry(self) -> None:
-        """Ends that waiting: nobody is left to say anything. Loop only."""
+    def abort_drain(self) -> None:
+        """Make `wait_acknowledged` return. Call on the event loop."""
         self._hurries = True
         self._changed.set()
 
     def take_nowait(self) -> Delivery | None:
-        """Takes the next message, if one is there."""
+        """Return the next delivery, or `None` if there is none."""
         delivery = super().take_nowait()
         if delivery is not None:
-            # Another delivery of it can only be one from a queue that has been lost meanwhile.
+            # An existing entry can only be from a queue that has since been revoked.
             self._open[_key(delivery.message, delivery.ended is not None)] = delivery
         return delivery
 
     def acknowledge(self, message: ReceivedMessage) -> bool:
-        """Ends every delivery of a message: it is processed. Whether there was one."""
+        """Acknowledge all open deliveries of a message; return whether there were any."""
         found = [self._forget(_key(message, out_of_turn)) for out_of_turn in (False, True)]
         for delivery in found:
             if delivery is not None:
@@ -73,9 +72,9 @@ class AcknowledgedDeliveries(Deliveries):
         reason: str,
         dead_letter: bool,
     ) -> bool:
-        """Ends a delivery: the message could not be processed. Whether there was one."""
+        """Reject an open delivery of a message; return whether there was one."""
         noted = ReceivedMessage(message.topic, b"")
-        noted.nack(delay, reason=reason, dead_letter=dead_letter)  # which checks the delay
+        noted.nack(delay, reason=reason, dead_letter=dead_letter)  # validates the delay
         delivery = self._forget(_key(message, False)) or self._forget(_key(message, True))
         if delivery is None:
             return False
@@ -83,26 +82,26 @@ class AcknowledgedDeliveries(Deliveries):
         super().finish(delivery)
         return True
 
-    # --- ends by themselves -------------------------------------------------------------------
+    # --- implicit outcomes --------------------------------------------------------------------
 
     def finish(self, delivery: Delivery) -> None:
-        """Lets go of a message, unless its `nack` was called."""
+        """Leave the message open for `ack`, or reject it if its `nack` was called."""
         key = _key(delivery.message, delivery.ended is not None)
         if delivery.message.rejection is not None:
             self._forget_this(delivery)
             super().finish(delivery)
         elif self._open.get(key) is delivery:
             self._let_go[key] = None
-            if key not in self._open:  # acknowledged in this very moment
+            if key not in self._open:  # another thread has just acknowledged it
                 self._forget(key)
 
     def fail(self, delivery: Delivery, error: BaseException) -> None:
-        """Ends a delivery: processing failed, and the message comes again later."""
+        """Fail a delivery, so that the message is redelivered later."""
         self._forget_this(delivery)
         super().fail(delivery, error)
 
     def fail_silently(self, delivery: Delivery) -> None:
-        """Ends a delivery: an exception, of which no more is known, left the message behind."""
+        """Fail a delivery whose loop was ended by an unknown exception."""
         self._forget_this(delivery)
         super().fail_silently(delivery)
 
@@ -111,11 +110,11 @@ class AcknowledgedDeliveries(Deliveries):
         self.finish(delivery)
 
     def give_back(self, delivery: Delivery) -> None:
-        """Ends a delivery: its owner has gone, and the message comes again at once."""
+        """Redeliver a message immediately."""
         self._forget_this(delivery)
         super().give_back(delivery)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _forget(self, key: _Key) -> Delivery | None:
         delivery = self._open.pop(key, None)
@@ -131,6 +130,6 @@ class AcknowledgedDeliveries(Deliveries):
 
 
 def _key(message: ReceivedMessage, out_of_turn: bool) -> _Key:
-    """Returns what names a stored message, also in a copy that has been elsewhere."""
+    """Return a key that identifies a stored message, even in a copy of the object."""
     place = message.broker_name, message.physical_offset, message.queue_id, message.queue_offset
     return (*place, out_of_turn)

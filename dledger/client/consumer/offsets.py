@@ -1,4 +1,4 @@
-"""A group's offsets at the brokers: committed ones, and the bounds of queues."""
+"""Requests for the committed offsets of consumer groups and for the bounds of queues."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from dledger.remoting.headers import (
 
 
 class Offsets:
-    """Asks the leaders, following fail-overs.
+    """The broker-side offset store. Requests go to the leader and follow failovers.
 
-    Every method raises `BrokerResponseError` if the leader refuses, and `ConnectFailedError`,
-    `ConnectionLostError` or `RequestTimeoutError` if no leader answers in time.
+    Every request raises `BrokerResponseError` if the leader rejects it, and `ConnectFailedError`,
+    `ConnectionLostError` or `RequestTimeoutError` if no leader responds in time.
     """
 
     are_shared: ClassVar[bool] = True  # with the other members of the group
@@ -34,7 +34,7 @@ class Offsets:
         self._session = session
 
     async def committed(self, group: str, queue: MessageQueue) -> int | None:
-        """Returns the next offset the group will consume; `None` if it never committed one."""
+        """Return the group's committed offset in a queue, or `None` if there is none."""
         header = QueryConsumerOffsetHeader(
             consumer_group=group,
             topic=queue.topic,
@@ -60,21 +60,23 @@ class Offsets:
         timeout_s: float | None = None,
         only: str = "",
     ) -> None:
-        """Sets the next offset the group will consume, in either direction.
+        """Commit a group's offset in a queue. The offset may also be lowered.
 
-        An attempt that was given up may still arrive, behind later commits. So it first asks only
-        to raise the offset, and lowers it by a second request when the broker has a higher one.
+        An attempt that timed out can still arrive after later commits. The first request therefore
+        only raises the offset. A second request lowers it if the broker reports a higher one.
 
         Args:
             group: The consumer group.
-            queue: The queue.
-            offset: The next one to consume.
-            timeout_s: Limit of a request with its attempts; by default that of the session.
-            only: `ONLY_FIRST`: if the group has none yet; `ONLY_HIGHER`: if that raises it. Older
-                brokers, and those of Apache, set it all the same.
+            queue: The queue to commit.
+            offset: The offset of the next message to consume.
+            timeout_s: The limit for each request, including retries. Defaults to the session's.
+            only: `ONLY_FIRST` commits only if the group has no offset, `ONLY_HIGHER` only if the
+                offset
+                increases. Older brokers and Apache RocketMQ ignore the condition.
 
         Durability:
-            On return it is committed by a majority. After an error it may be set all the same.
+            On return, a majority of replicas has the offset. After an error, the outcome is
+            unknown.
         """
         header = UpdateConsumerOffsetHeader(
             consumer_group=group,
@@ -89,13 +91,13 @@ class Offsets:
             await ask(ext)
 
     async def flush(self) -> None:
-        """Makes what was committed as durable as it gets; brokers have done so already."""
+        """Persist the committed offsets. Brokers already have, so this does nothing."""
 
     def close(self) -> None:
-        """Ends it; there is nothing to end where brokers keep the offsets."""
+        """Release the store's resources. The broker-side store has none."""
 
     async def minimum(self, queue: MessageQueue) -> int:
-        """Returns the offset of the oldest message held."""
+        """Return the offset of the oldest retained message."""
         header = GetMinOffsetHeader(topic=queue.topic, queue_id=queue.queue_id)
         response = await self._session.call_leader(
             queue.broker_name, RequestCode.GET_MIN_OFFSET, header
@@ -103,11 +105,11 @@ class Offsets:
         return response.header(OffsetResponse).offset
 
     async def maximum(self, queue: MessageQueue) -> int:
-        """Returns the offset of the next message to come."""
+        """Return the end offset, which the next message will get."""
         return (await self.end(queue))[0]
 
     async def end(self, queue: MessageQueue) -> tuple[int, int | None]:
-        """Returns the offset of the next message to come, and the time there, if it is said."""
+        """Return the end offset and, if the leader reports it, its wall clock in milliseconds."""
         header = GetMaxOffsetHeader(topic=queue.topic, queue_id=queue.queue_id)
         response = await self._session.call_leader(
             queue.broker_name, RequestCode.GET_MAX_OFFSET, header
@@ -117,7 +119,7 @@ class Offsets:
         return response.header(OffsetResponse).offset, int(time_ms) if is_said else None
 
     async def at_time(self, queue: MessageQueue, timestamp_ms: int) -> int:
-        """Returns the offset of the first message stored at or after a time; else the maximum."""
+        """Return the offset of the first message stored at or after a time, or the end offset."""
         header = SearchOffsetHeader(
             topic=queue.topic, queue_id=queue.queue_id, timestamp_ms=timestamp_ms
         )
@@ -127,7 +129,7 @@ class Offsets:
         return response.header(OffsetResponse).offset
 
     async def first(self, queue: MessageQueue, start: ConsumeFrom, timestamp_ms: int) -> int:
-        """Returns the offset of such a place in a queue as it is now."""
+        """Return the offset that `start` currently denotes in a queue."""
         match start:
             case ConsumeFrom.EARLIEST:
                 return await self.minimum(queue)
@@ -138,15 +140,17 @@ class Offsets:
 
 
 def epoch_ms(time: int | datetime.datetime) -> int:
-    """Returns milliseconds since the epoch.
+    """Convert a time to milliseconds since the epoch.
 
     Raises:
-        InvalidParameterError: A datetime that does not know its zone, or a negative number.
+        InvalidParameterError: The datetime has no time zone, or the time is before the epoch.
     """
     if isinstance(time, datetime.datetime):
         if time.tzinfo is None:
-            raise InvalidParameterError("a time to seek to needs a time zone")
+            raise InvalidParameterError(
+                f"invalid time {time}: expected a datetime with a time zone"
+            )
         time = int(time.timestamp() * 1000)
     if time < 0:
-        raise InvalidParameterError(f"{time} ms lies before the epoch")
+        raise InvalidParameterError(f"invalid time {time} ms: must not be before the epoch")
     return time

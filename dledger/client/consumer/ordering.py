@@ -1,9 +1,12 @@
-"""Ordered consumption: locks at the brokers, and one message of a queue in hand at a time.
+"""Ordered consumption: queue locks, and at most one unacknowledged message per queue.
 
-Three things keep a queue's order. A member reads a queue only while it holds its lock, which the
-brokers give to one member at a time. It considers its own lock dead some time before the
-brokers would give it to another. And it hands out a message only when the one before it is
-processed: a message whose handler failed comes again before anything behind it.
+Three rules preserve the order of a queue:
+
+1. A member pulls a queue only while it holds the queue's lock, which the broker grants to one
+   member at a time.
+2. The member treats its lock as expired well before the broker would grant it to another.
+3. A message is delivered only after its predecessor is processed. A failed message is
+   redelivered before any later one.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ _UNLOCK_S = 3.0
 
 
 class Handed(Protocol):
-    """A delivery, as far as order is concerned."""
+    """The part of a `Delivery` that ordering needs."""
 
     @property
     def window(self) -> ProcessQueue:
@@ -41,10 +44,15 @@ D = TypeVar("D", bound=Handed)
 
 
 class QueueLocks:
-    """One member's locks. `is_held` from any thread, the rest on the loop.
+    """The queue locks of one member. Only `is_held` is thread-safe.
 
-    An attempt to unlock that got no answer may arrive at any later time, and free a queue that the
-    member has locked again. So it locks such a queue under a new name, which that attempt misses.
+    An unlock request without a response can arrive at any later time and release a queue that the
+    member has locked again. The member therefore locks such a queue under a new owner name, which
+    the delayed request does not match.
+
+    Args:
+        valid_s: How long a lock is trusted, counted from when its request was sent.
+        now_s: A monotonic clock.
     """
 
     def __init__(
@@ -55,39 +63,32 @@ class QueueLocks:
         valid_s: float,
         now_s: Callable[[], float],
     ) -> None:
-        """Holds nothing yet.
-
-        Args:
-            session: The client's ties to the cluster.
-            group: The consumer group.
-            valid_s: How long a lock counts after its renewal was asked for.
-            now_s: Monotonic time.
-        """
         self._session = session
         self._group = group
         self._valid_s = valid_s
         self._now_s = now_s
         self._until: dict[MessageQueue, float] = {}
-        self._in_doubt: set[MessageQueue] = set()  # such an attempt may be on its way
+        self._in_doubt: set[MessageQueue] = set()  # an unlock may still be in flight
         self._renamed: Counter[MessageQueue] = Counter()
-        # By broker group: a renewal that is under way must not come after the unlocking.
+        # By broker group. A renewal in flight must not arrive after an unlock.
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def is_held(self, queue: MessageQueue) -> bool:
-        """Whether the lock on a queue still counts."""
+        """Return whether the lock on `queue` is still valid."""
         return self._until.get(queue, 0.0) > self._now_s()
 
     @property
     def queues(self) -> list[MessageQueue]:
-        """Those locked and not given back, also if they are not read any more."""
+        """The queues that were locked and not unlocked, including those no longer pulled."""
         return list(self._until)
 
     async def lock(self, queues: Iterable[MessageQueue]) -> set[MessageQueue]:
-        """Asks for locks, or renews them.
+        """Acquire or renew the locks on `queues`.
 
         Returns:
-            The queues locked now. Those of brokers that could not be asked are not among them, but
-            what was held before still counts for the rest of its time.
+            The queues whose locks were granted. Queues of unreachable brokers are left out, but
+            their
+            existing locks stay valid until they expire.
         """
         granted = await asyncio.gather(
             *(start_task(self._lock(name, wanted)) for name, wanted in _by_broker(queues).items())
@@ -100,17 +101,17 @@ class QueueLocks:
             doubted = self._in_doubt.intersection(wanted)
             try:
                 for owner, queues in _grouped(doubted, self._owner).items():
-                    await self._give_back(name, owner, queues)  # or it would stand in our own way
+                    await self._give_back(name, owner, queues)  # the old name would block the new
                     self._in_doubt.difference_update(queues)
                     self._renamed.update(queues)
                 for owner, queues in _grouped(wanted, self._owner).items():
                     held |= await self._take(name, owner, queues)
             except DLedgerError as error:
-                logger.info("queues not locked broker=%s error=%s", name, error)
+                logger.info("cannot lock queues broker=%s error=%s", name, error)
         return held
 
     async def _take(self, name: str, owner: str, wanted: list[MessageQueue]) -> set[MessageQueue]:
-        # From before it was asked: the broker reckons from when it answered, or later.
+        # Count from before the request: the broker's own timer starts later.
         asked_s = self._now_s()
         response = await self._session.call_leader(
             name, RequestCode.LOCK_BATCH_MQ, None, self._body(owner, wanted)
@@ -124,7 +125,7 @@ class QueueLocks:
         return held
 
     async def unlock(self, queues: Iterable[MessageQueue]) -> None:
-        """Gives locks back; where that fails they expire by themselves."""
+        """Release the locks on `queues`. If a request fails, its locks expire by themselves."""
         await asyncio.gather(
             *(
                 start_task(self._unlock(name, given_up))
@@ -140,7 +141,7 @@ class QueueLocks:
                 for owner, queues in _grouped(given_up, self._owner).items():
                     await self._give_back(name, owner, queues)
             except DLedgerError as error:
-                logger.info("queues not unlocked broker=%s error=%s", name, error)
+                logger.info("cannot unlock queues broker=%s error=%s", name, error)
 
     async def _give_back(self, name: str, owner: str, queues: list[MessageQueue]) -> None:
         await self._session.call_leader(
@@ -153,7 +154,7 @@ class QueueLocks:
         )
 
     def _owner(self, queue: MessageQueue) -> str:
-        """Returns the name under which a queue is locked."""
+        """Return the owner name under which `queue` is locked."""
         client_id, number = self._session.client_id, self._renamed[queue]
         return f"{client_id}#{number}" if number else client_id
 
@@ -164,10 +165,10 @@ class QueueLocks:
 
 
 class OrderedLine(dict[ProcessQueue, deque[D]]):
-    """What waits behind the message in hand, by window. Any thread.
+    """The messages that wait for their predecessors, by window. Thread-safe.
 
-    Invariant: of one window at most one delivery is outside: ready to be taken, in hand, or waiting
-    to come again.
+    Invariant: at most one delivery (or batch) per window is outside this buffer, whether it is
+    ready, unacknowledged or waiting for redelivery.
     """
 
     def __init__(self, is_held: Callable[[MessageQueue], bool]) -> None:
@@ -178,14 +179,14 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
         self._in_hand: dict[MessageQueue, D] = {}
 
     def offer(self, window: ProcessQueue, deliveries: list[D]) -> D | None:
-        """Puts messages in line; returns the one that can be taken at once, if any."""
+        """Buffer deliveries and return the one that is ready now, if any."""
         with self._lock:
             waiting = self.setdefault(window, deque())
             waiting.extend(deliveries)
             return self._next(window)
 
     def take(self, delivery: D) -> bool:
-        """Hands a delivery out; `False`, and its window dropped, if its lock has died."""
+        """Mark a delivery as unacked, or drop its window and return `False` if the lock expired."""
         with self._lock:
             window = delivery.window
             if window.dropped or not self._is_held(window.queue):
@@ -195,7 +196,7 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
             return True
 
     def finish(self, delivery: D) -> D | None:
-        """Notes that a delivery is processed; returns the next one to be taken."""
+        """Record that a delivery is processed and return its successor, if any."""
         with self._lock:
             self._leave_hand(delivery)
             window = delivery.window
@@ -203,12 +204,12 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
             return self._next(window)
 
     def fail(self, delivery: D) -> None:
-        """Notes that processing failed: the delivery stays in front, out of everybody's hands."""
+        """Record that a delivery failed. Its successors keep waiting for it."""
         with self._lock:
             self._leave_hand(delivery)
 
     def take_behind(self, delivery: D, count_max: int) -> list[D]:
-        """Returns what waits behind a delivery in hand, to be processed together with it."""
+        """Remove and return up to `count_max` successors of `delivery`."""
         with self._lock:
             waiting = self.get(delivery.window)
             if not waiting or delivery.window.dropped:
@@ -216,26 +217,26 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
             return [waiting.popleft() for _ in range(min(count_max, len(waiting)))]
 
     def put_behind(self, deliveries: Sequence[D]) -> None:
-        """Puts back what was taken so: it waits in front of its line again."""
+        """Put deliveries from `take_following` back at the front of their buffer."""
         with self._lock:
             waiting = self.get(deliveries[0].window) if deliveries else None
             if waiting is not None:
                 waiting.extendleft(reversed(deliveries))
 
     def pass_on(self, delivery: D, following: D) -> None:
-        """Notes that a delivery is processed, and the one behind it in hand as well."""
+        """Record that `delivery` is processed and `following` is now the unacked one."""
         with self._lock:
             if self._in_hand.get(delivery.window.queue) is delivery:
                 self._in_hand[delivery.window.queue] = following
 
     def forget(self, window: ProcessQueue) -> None:
-        """Drops what waits of a window. What is in hand stays in hand."""
+        """Discard the buffered messages of a window. Its unacked message is still tracked."""
         with self._lock:
             self.pop(window, None)
             self._outside.discard(window)
 
     def is_in_hand(self, queue: MessageQueue) -> bool:
-        """Whether a message of the queue is being processed, of whatever window."""
+        """Return whether a message of `queue` is being processed, from any window."""
         return queue in self._in_hand
 
     def _leave_hand(self, delivery: D) -> None:
@@ -252,7 +253,7 @@ class OrderedLine(dict[ProcessQueue, deque[D]]):
 
 
 class LockKeeper:
-    """Renews locks until cancelled, and says which windows have lost theirs."""
+    """A task that renews the queue locks and reports windows whose lock was lost."""
 
     def __init__(
         self,
@@ -268,7 +269,7 @@ class LockKeeper:
         self._renew_s = renew_s
 
     async def run(self) -> None:
-        """Renews at its interval, and sooner where a renewal failed."""
+        """Renew the locks periodically, and sooner after a failure, until cancelled."""
         pause_s = self._renew_s
         while True:
             await asyncio.sleep(pause_s)

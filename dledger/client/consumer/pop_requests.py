@@ -1,4 +1,4 @@
-"""Popping from one broker group: what a simple consumer asks of a leader, one request each."""
+"""The requests of a simple consumer: pop, long poll, acknowledge and change a lease."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from dledger.remoting.pop_headers import (
 )
 
 ANY_QUEUE = -1
-_GRACE_S = 5.0  # how much longer than the broker's own limit we wait for an answer
+_GRACE_S = 5.0  # added to the broker's long-poll timeout
 _NOTHING = frozenset(
     {ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL, ResponseCode.PULL_NOT_FOUND}
 )
@@ -51,14 +51,14 @@ _NOTHING = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A topic at one broker group."""
+    """A topic in one broker group."""
 
     topic: str
     broker_name: str
 
 
 class Popper:
-    """Pops for one consumer group."""
+    """The sender of one consumer group's pop requests."""
 
     def __init__(self, session: ClientSession, group: str) -> None:
         self._session = session
@@ -76,21 +76,21 @@ class Popper:
         wait_s: float,
         timeout_s: float,
     ) -> list[ReceivedMessage]:
-        """Gets messages; each has its receipt handle in the property POP_CK.
+        """Pop messages. Each carries its receipt handle in the property POP_CK.
 
         Args:
-            source: Where.
-            subscription: Which are wanted.
-            count_max: At most so many.
-            invisible_ms: For how long nobody else gets them.
-            from_newest: Where a group begins that has never been in a queue.
-            wait_s: How long the broker may wait for some; 0: not at all.
-            timeout_s: Limit of finding the leader.
+            source: The topic and broker group.
+            subscription: The filter.
+            count_max: The maximum number of messages.
+            invisible_ms: The lease duration.
+            from_newest: Start at the end of a queue in which the group has no offset.
+            wait_s: The long-poll timeout; 0 returns immediately.
+            timeout_s: The limit for finding the leader.
 
         Raises:
-            BrokerResponseError: The broker refused.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No answer. Messages may
-                have been given out; they come again when their time is over.
+            BrokerResponseError: The broker rejected the request.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: There was no response. Any
+                messages that were leased are redelivered when their leases expire.
         """
         header = PopMessageHeader(
             consumer_group=self._group,
@@ -112,7 +112,7 @@ class Popper:
         return self._messages(source, answer)
 
     async def wait(self, source: Source, subscription: Subscription, wait_s: float) -> bool:
-        """Waits until the broker has something; whether it has. Errors as `pop`."""
+        """Long-poll without popping; return whether messages are available. Raises like `pop`."""
         header = NotificationHeader(
             consumer_group=self._group,
             topic=source.topic,
@@ -128,18 +128,18 @@ class Popper:
         return answer.header(NotificationResponse).has_message
 
     async def ack(self, message: ReceivedMessage) -> None:
-        """Takes a message for processed. Errors as `AsyncSimpleConsumer.ack`."""
+        """Acknowledge a message. See `AsyncSimpleConsumer.ack`."""
         await self._acks.ack(*self._handle(message))
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], patience_s: float
     ) -> list[DLedgerError | None]:
-        """Takes messages for processed. See `AsyncSimpleConsumer.ack_all`."""
+        """Acknowledge several messages. See `AsyncSimpleConsumer.ack_all`."""
         handles = [self._handle(message) for message in messages]
         return await self._acks.ack_all(handles, patience_s)
 
     async def change(self, message: ReceivedMessage, invisible_ms: int) -> None:
-        """Sets anew for how long nobody else gets a message, and its handle."""
+        """Set the remaining lease duration of a message and update its receipt handle."""
         handle, topic = self._handle(message)
         header = ChangeInvisibleTimeHeader(
             consumer_group=self._group,
@@ -160,10 +160,10 @@ class Popper:
         ).encode()
 
     def broker_of(self, message: ReceivedMessage) -> str:
-        """Returns the broker group that gave a message out."""
+        """Return the name of the broker group that leased `message`."""
         return self._handle(message)[0].broker_name
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     async def _ask(
         self,
@@ -194,7 +194,7 @@ class Popper:
         starts = decode_start_offsets(header.start_offsets)
         found = decode_messages(answer.body, source.broker_name)
         for message in found:
-            # Brokers that move what comes again into a topic of its own send it with its handle.
+            # Brokers that redeliver through a separate retry topic set the handle themselves.
             if Property.POP_CHECKPOINT in message.properties:
                 continue
             mark = retry_mark(message.topic)
@@ -229,12 +229,12 @@ class Popper:
 
 
 def everything(topic: str, version: int) -> Subscription:
-    """Returns a subscription to all messages of a topic, whatever its name."""
+    """Return an unfiltered subscription without validating the topic name."""
     return Subscription(topic, MATCH_ALL, (), version)
 
 
 def is_lasting(error: DLedgerError) -> bool:
-    """Whether asking again, here or elsewhere, will not help."""
+    """Return whether a retry cannot succeed, on this broker or any other."""
     if isinstance(error, NotAdmittedError):
         return True
     return isinstance(error, BrokerResponseError) and error.code in (

@@ -1,4 +1,4 @@
-"""Messages of one queue between the pull and the commit: a pure in-flight window."""
+"""The window of one queue's messages that are pulled but not yet committed. No I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dledger.model import MessageQueue
 
 
 class Stored(Protocol):
-    """What the window needs to know of a message."""
+    """The fields of a message that the window needs."""
 
     queue_offset: int
     size_bytes: int
@@ -19,33 +19,33 @@ class Stored(Protocol):
 
 M = TypeVar("M", bound=Stored)
 
-# One message that fails again and again must not let the finished ones behind it pile up for ever.
+# Bounds the finished messages that can accumulate behind one that keeps failing.
 SPAN_FACTOR = 4
 UNKNOWN = -1
 
 
 class ProcessQueue:
-    """Knows which messages of a queue were read and which of them are processed.
+    """The pulled offsets of one queue and their processing state; also called its window.
 
-    The offset to commit is the smallest one not processed, so that after a crash nothing is
-    skipped; what was processed above it comes again. Messages may be finished in any order.
-    Bounded by `messages_max` and `bytes_max`: `is_full` says when not to read on.
+    Messages may finish in any order. The offset to commit is the lowest unprocessed one, so a crash
+    skips nothing, although processed messages above that offset are redelivered. `is_full` applies
+    the limits `messages_max` and `bytes_max`.
     """
 
     def __init__(
         self, queue: MessageQueue, start: int, *, messages_max: int, bytes_max: int
     ) -> None:
         self.queue = queue
-        self.next_offset = start  # where the next pull begins
-        self.committed_offset = UNKNOWN  # what the broker is known to hold
-        self.finished_ms = 0  # wall time at which messages were last known to be finished
-        self.dropped = False  # no longer ours: nothing of it may be delivered
-        self.moved = False  # the group goes on elsewhere: nothing of it may be committed either
-        self.singles_end = 0  # messages before this offset are handed out in no batch any more
+        self.next_offset = start  # where the next pull starts
+        self.committed_offset = UNKNOWN  # the offset that the broker is known to have
+        self.finished_ms = 0  # wall time at which a message last finished
+        self.dropped = False  # revoked: no message may be delivered
+        self.moved = False  # the offset was reset: nothing may be committed either
+        self.singles_end = 0  # messages below this offset are no longer batched
         self._messages_max = messages_max
         self._bytes_max = bytes_max
-        self._order: deque[int] = deque()  # offsets read, ascending; finished ones leave in front
-        self._sizes: dict[int, int] = {}  # offsets not finished -> stored bytes
+        self._order: deque[int] = deque()  # pulled offsets, ascending, from `commit_offset`
+        self._sizes: dict[int, int] = {}  # unfinished offset -> stored size in bytes
         self._bytes = 0
 
     def __repr__(self) -> str:
@@ -58,7 +58,7 @@ class ProcessQueue:
 
     @property
     def is_full(self) -> bool:
-        """Whether no more should be read before something is finished."""
+        """Whether pulling should pause until more messages finish."""
         return (
             len(self._sizes) >= self._messages_max
             or self._bytes >= self._bytes_max
@@ -67,28 +67,29 @@ class ProcessQueue:
 
     @property
     def unfinished_count(self) -> int:
-        """Messages read and not finished."""
+        """The number of messages that are pulled and not finished."""
         return len(self._sizes)
 
     @property
     def commit_offset(self) -> int:
-        """The smallest offset that is not processed: what a new owner must begin with."""
+        """The lowest unprocessed offset, at which a new owner must start."""
         return self._order[0] if self._order else self.next_offset
 
-    def allow(self, messages_max: int) -> None:
-        """Lets more messages be read before any is finished, if it is more. Any thread."""
+    def raise_prefetch_limit(self, messages_max: int) -> None:
+        """Raise the message limit to at least `messages_max`. Thread-safe."""
         self._messages_max = max(self._messages_max, messages_max)
 
     def add(self, messages: Sequence[M], next_offset: int) -> list[M]:
-        """Takes what a pull returned.
+        """Add the result of a pull.
 
         Args:
-            messages: In queue order. Those below `next_offset` as it stood were read before (the
-                broker may return whole batches) and are left out.
-            next_offset: Where the next pull begins; never moves back.
+            messages: The messages in queue order. Those below the current `next_offset` are
+                ignored,
+                since the broker may return a whole batch that was partly pulled before.
+            next_offset: The start of the next pull. The window never moves backwards.
 
         Returns:
-            The messages that are new, to be delivered.
+            The new messages, which the caller must deliver.
         """
         position = self.next_offset
         fresh = [message for message in messages if message.queue_offset >= position]
@@ -103,7 +104,7 @@ class ProcessQueue:
         return fresh
 
     def finish(self, queue_offset: int) -> bool:
-        """Marks a message processed; returns whether it was still open."""
+        """Mark a message as processed; return whether it was unfinished."""
         size = self._sizes.pop(queue_offset, None)
         if size is None:
             return False

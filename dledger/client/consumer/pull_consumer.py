@@ -1,4 +1,4 @@
-"""Reads queues explicitly: where from and when is the caller's business."""
+"""The asyncio pull consumer, which reads the queues and offsets that the caller chooses."""
 
 from __future__ import annotations
 
@@ -35,13 +35,23 @@ from dledger.tls.config import TlsConfig, client_tls
 
 
 class AsyncPullConsumer(AsyncLifetime):
-    """Reads any queue from any offset, and keeps positions and committed offsets per queue.
+    """A consumer that reads any queue from any offset.
 
-    Nothing is shared out: two pull consumers of a group may read the same queue. Do not use a
-    group that push consumers use at the same time; they would reckon with this member.
+    The consumer keeps a position for each queue. `pull` advances it, `seek` sets it, and `commit`
+    stores it as the consumer group's offset. Nothing is committed automatically.
+
+    Use it as `async with AsyncPullConsumer(...) as consumer`, or call `start` and `close`.
+
+    Queues are not assigned, so two pull consumers of a group can read the same queue. Do not share
+    a group with running push consumers: their rebalance would assign queues to this member.
+
+    Methods that contact a broker raise `BrokerResponseError` if it rejects the request. They raise
+    `ConnectFailedError`, `ConnectionLostError` or `RequestTimeoutError` if no response arrives in
+    time.
 
     Concurrency:
-        Methods belong to the loop that `start` ran on. One pull per queue at a time.
+        Call all methods on the event loop that ran `start`. Run at most one `pull` per queue at a
+        time.
     """
 
     def __init__(
@@ -58,21 +68,22 @@ class AsyncPullConsumer(AsyncLifetime):
         config: PullConsumerConfig | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """Checks the arguments; connects to nothing.
+        """Validate the arguments. No connection is made before `start`.
 
         Args:
-            group: Consumer group whose committed offsets are used.
-            nameserver, tls, access_key, secret_key: As for `AsyncProducer`.
-            consume_from: Position in a queue of which the group never committed an offset.
-            consume_timestamp_ms: For `ConsumeFrom.TIMESTAMP`, in ms since the epoch.
+            group: The consumer group whose committed offsets are used.
+            nameserver, tls, access_key, secret_key: The connection settings; see `AsyncProducer`.
+            consume_from: The initial position in a queue without a committed offset.
+            consume_timestamp_ms: The time for `ConsumeFrom.TIMESTAMP`, in milliseconds since the
+                epoch.
             hooks: Run on the messages that `pull` returns; see `dledger.client.hooks`. If a hook
                 raises for a message, `pull` returns the messages before it. The next `pull` raises
                 the exception and leaves the position at that message; `seek` skips it.
-            config: Limits.
-            clock: For tests.
+            config: Timeouts and limits.
+            clock: A replacement for the system clock, for tests.
 
         Raises:
-            ConfigError, InvalidParameterError: An argument is wrong.
+            ConfigError, InvalidParameterError: An argument is invalid.
         """
         validate_group(group)
         consume_from = one_of(ConsumeFrom, consume_from, "consume_from")
@@ -93,7 +104,7 @@ class AsyncPullConsumer(AsyncLifetime):
         self._offsets = Offsets(self._session)
         self._positions: dict[MessageQueue, int] = {}
         self._waiting: dict[MessageQueue, asyncio.Timeout] = {}  # pulls that a seek interrupts
-        self._committed: dict[MessageQueue, int] = {}  # by us, the last time
+        self._committed: dict[MessageQueue, int] = {}  # our last successful commits
         self._subscriptions: dict[tuple[str, str | Sql], Subscription] = {}
         self._member: Member | None = None
         self._commit_lock = asyncio.Lock()
@@ -102,24 +113,28 @@ class AsyncPullConsumer(AsyncLifetime):
     def __repr__(self) -> str:
         return f"<AsyncPullConsumer {self.group} positions={len(self._positions)}>"
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Makes the consumer ready. Needs no broker to be up yet."""
+        """Start the consumer. The brokers need not be running yet.
+
+        Raises:
+            ClientClosedError: The consumer has been closed.
+        """
         if self._closed:
             raise ClientClosedError("a closed consumer cannot be started again; make a new one")
         await self._session.start()
         self._beginnings.started()
 
     async def close(self) -> None:
-        """Disconnects. Commits nothing: call `commit` first. A second call does nothing."""
+        """Disconnect without committing; call `commit` first. Further calls do nothing."""
         self._closed = True
         await self._session.close()
 
     # --- queues and offsets -------------------------------------------------------------------
 
     async def queues(self, topic: str) -> list[MessageQueue]:
-        """Returns the topic's readable queues, sorted.
+        """Return the readable queues of a topic, sorted.
 
         Raises:
             RouteNotFoundError: (definite) No nameserver knows the topic.
@@ -127,21 +142,25 @@ class AsyncPullConsumer(AsyncLifetime):
         return list((await self._session.route(topic)).subscribe_queues)
 
     async def offset_min(self, queue: MessageQueue) -> int:
-        """Returns the offset of the oldest message held. Raises as `Offsets`."""
+        """Return the offset of the oldest retained message in a queue."""
         return await self._offsets.minimum(queue)
 
     async def offset_max(self, queue: MessageQueue) -> int:
-        """Returns the offset of the next message to come. Raises as `Offsets`."""
+        """Return the end offset of a queue, which its next message will get."""
         return await self._offsets.maximum(queue)
 
     async def offset_at(self, queue: MessageQueue, timestamp_ms: int) -> int:
-        """Returns the offset of the first message stored at or after a time."""
+        """Return the offset of the first message stored at or after a time.
+
+        `timestamp_ms` is in milliseconds since the epoch. If there is no such message, the result
+        is the end offset.
+        """
         return await self._offsets.at_time(queue, timestamp_ms)
 
     def seek(self, queue: MessageQueue, offset: int) -> None:
-        """Sets where the next pull of a queue begins; one that waits there goes on from it.
+        """Set the position of a queue. A `pull` that is waiting continues from the new position.
 
-        Checked by the broker, at the pull.
+        The offset is not validated until the next `pull`.
         """
         self._positions[queue] = offset
         waiting = self._waiting.pop(queue, None)
@@ -149,40 +168,44 @@ class AsyncPullConsumer(AsyncLifetime):
             waiting.reschedule(asyncio.get_running_loop().time())
 
     async def seek_to_time(self, queue: MessageQueue, time: int | datetime.datetime) -> int:
-        """Has the next pull of a queue begin with the first message stored at or after a time.
+        """Set the position of a queue to the first message stored at or after a time.
+
+        If the lookup fails, the position is unchanged.
 
         Args:
-            queue: The queue.
-            time: Milliseconds since the epoch, or a datetime with a zone. A time later than the
-                newest message means the end of the queue.
+            queue: The queue to reposition.
+            time: Milliseconds since the epoch, or a datetime with a time zone. A time after the
+                newest message selects the end of the queue.
 
         Returns:
-            The offset found, which is also the new position.
+            The new position.
 
         Raises:
-            InvalidParameterError: (definite) A datetime without a zone.
-            Otherwise as `Offsets`; then the position is unchanged.
+            InvalidParameterError: (definite) The datetime has no time zone, or the time is before
+                the
+                epoch.
         """
         offset = await self._offsets.at_time(queue, epoch_ms(time))
         self.seek(queue, offset)
         return offset
 
     async def seek_to_begin(self, queue: MessageQueue) -> int:
-        """Has the next pull begin with the oldest message held; returns its offset."""
+        """Set the position of a queue to its oldest retained message, and return it."""
         offset = await self._offsets.minimum(queue)
         self.seek(queue, offset)
         return offset
 
     async def seek_to_end(self, queue: MessageQueue) -> int:
-        """Has the next pull begin with the next message to come; returns its offset."""
+        """Set the position of a queue to its end offset, and return it."""
         offset = await self._offsets.maximum(queue)
         self.seek(queue, offset)
         return offset
 
     async def position(self, queue: MessageQueue) -> int:
-        """Returns where the next pull of a queue begins.
+        """Return the offset at which the next `pull` of a queue starts.
 
-        At first that is the committed offset, or what `consume_from` says.
+        Initially this is the committed offset or, if there is none, the offset that `consume_from`
+        selects.
         """
         position = self._positions.get(queue)
         if position is None:
@@ -193,27 +216,27 @@ class AsyncPullConsumer(AsyncLifetime):
         return position
 
     async def committed(self, queue: MessageQueue) -> int | None:
-        """Returns the group's committed offset of a queue; `None` if there is none."""
+        """Return the group's committed offset in a queue, or `None` if there is none."""
         return await self._offsets.committed(self.group, queue)
 
     async def commit(
         self, queue: MessageQueue | None = None, offset: int | None = None
     ) -> dict[MessageQueue, int]:
-        """Commits positions: all messages pulled so far count as processed.
+        """Commit the current positions, marking all messages pulled so far as processed.
 
         Args:
-            queue: Only this queue; by default all that were pulled from or sought in.
-            offset: Another value than the position; only together with `queue`.
+            queue: Commit only this queue. By default, commit every queue that has a position.
+            offset: Commit this offset instead of the position. Ignored without `queue`.
 
         Returns:
-            What was committed.
+            The committed offset of each queue.
 
         Raises:
             BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError:
-                Not, or not certainly, committed; trying again is harmless.
+                A commit failed or has an unknown outcome. It is safe to retry.
 
         Durability:
-            On return the offsets are committed by a majority.
+            On return, a majority of replicas has the offsets.
         """
         async with self._commit_lock:
             if queue is None:
@@ -223,7 +246,7 @@ class AsyncPullConsumer(AsyncLifetime):
             for name in dict.fromkeys(entry.topic for entry in due):
                 await self._join(name)
             if queue is None:
-                # What has not moved since would cost as much as what has.
+                # Skip unchanged offsets: each costs a request.
                 moved = [item for item in due.items() if self._committed.get(item[0]) != item[1]]
             else:
                 moved = list(due.items())
@@ -231,9 +254,9 @@ class AsyncPullConsumer(AsyncLifetime):
             return due
 
     async def _commit_together(self, offsets: list[tuple[MessageQueue, int]]) -> None:
-        """Commits offsets side by side: brokers gather them into one entry of their log."""
+        """Commit offsets concurrently, so that a broker can combine them in one log entry."""
         for queue, _ in offsets:
-            self._committed.pop(queue, None)  # after an error it may be either
+            self._committed.pop(queue, None)  # unknown if the commit fails
         results = await side_by_side(
             [partial(self._offsets.commit, self.group, queue, value) for queue, value in offsets]
         )
@@ -254,25 +277,28 @@ class AsyncPullConsumer(AsyncLifetime):
         timeout_s: float | None = None,
         expression: str | Sql = "*",
     ) -> list[ReceivedMessage]:
-        """Returns the next messages of a queue and moves its position behind them.
+        """Return the next messages of a queue and advance its position past them.
 
-        If the group was moved by a reset, the position follows. A body that cannot be inflated
-        comes as it is stored, and `sys_flag` says so.
+        If the group's offset was reset, the position follows the reset. A body that cannot be
+        decompressed is returned as stored, with the compressed flag still set in `sys_flag`.
 
         Args:
             queue: The queue to read.
-            count_max: At most so many; by default `pull_count_max`.
-            timeout_s: How long to wait if there is none; 0 does not wait.
-            expression: Tags wanted: `*`, or some joined by `||`; or a condition, see `Sql`.
+            count_max: The maximum number of messages. Defaults to `config.pull_count_max`.
+            timeout_s: How long to wait for a message; 0 does not wait. Defaults to
+                `config.pull_timeout_s`.
+            expression: The filter: `*`, tags joined by `||`, or an `Sql` object.
 
         Returns:
-            Messages in queue order; none if the time is over, or the consumer is closed meanwhile.
+            The messages in queue order. The list is empty on timeout, or if the consumer is closed
+            during the call.
 
         Raises:
-            OffsetOutOfRangeError: (definite) The position lies outside the queue; the error
-                carries the bounds. `seek` and go on.
-            BrokerResponseError: The broker refused.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No replica answered in
+            OffsetOutOfRangeError: (definite) The position is outside the queue. The error carries
+                the
+                queue's bounds; call `seek` to continue.
+            BrokerResponseError: The broker rejected the request.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No replica responded in
                 time.
         """
         self._session.check_open()
@@ -287,12 +313,12 @@ class AsyncPullConsumer(AsyncLifetime):
             raise
         return self._apply_hooks(queue, found) if self._hooks and found else found
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _apply_hooks(
         self, queue: MessageQueue, messages: list[ReceivedMessage]
     ) -> list[ReceivedMessage]:
-        """Returns the messages before the first that fails in a hook, and seeks to that one."""
+        """Return the messages before the first that fails in a hook, and seek to that message."""
         results = run_receive_hooks(self._hooks, messages, self.group, self._session.client_id)
         try:
             for count, (message, error) in enumerate(results):
@@ -311,7 +337,7 @@ class AsyncPullConsumer(AsyncLifetime):
     ) -> list[ReceivedMessage]:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit_s
-        # Even a pull that shall not wait gets the time that asking takes.
+        # Even a non-blocking pull needs time for the request and its retries.
         give_up = loop.time() + max(limit_s, self.config.session.operation_timeout_s)
         failures = 0
         while True:
@@ -327,16 +353,18 @@ class AsyncPullConsumer(AsyncLifetime):
                 await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
                 continue
             if result is None or self._positions[queue] != position:
-                continue  # somebody has sought meanwhile and does not want this
+                continue  # a concurrent `seek` made the result stale
             if result.status is PullStatus.OFFSET_ILLEGAL:
                 self._positions[queue] = _moved_to(position, result)
                 continue
             if result.status is PullStatus.NO_NEW_MESSAGE and result.offset_max < position:
-                # A replica that is behind, such as one that rebuilds its state: no answer at all.
-                # Beyond the end of the queue the leader would have said so.
+                # This replica is behind, for example while it rebuilds its state. Had the position
+                # been past the end of the queue, the leader would have reported an illegal offset.
                 failures += 1
                 if loop.time() >= give_up:
-                    raise RequestTimeoutError(f"no replica asked holds {queue} up to {position}")
+                    raise RequestTimeoutError(
+                        f"no reachable replica has {queue} up to offset {position}"
+                    )
                 await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
                 continue
             messages = result.messages
@@ -350,7 +378,7 @@ class AsyncPullConsumer(AsyncLifetime):
             if result.status is PullStatus.NO_NEW_MESSAGE and loop.time() >= deadline:
                 return []
             if result.next_offset <= position and result.status is not PullStatus.NO_NEW_MESSAGE:
-                await asyncio.sleep(0.02)  # told to ask again at once, to no avail
+                await asyncio.sleep(0.02)  # no progress: avoid a busy loop
                 if loop.time() >= deadline:
                     return []
 
@@ -362,7 +390,7 @@ class AsyncPullConsumer(AsyncLifetime):
         count_max: int,
         wait_s: float,
     ) -> PullResult | None:
-        """Pulls once; returns `None` if a seek has ended the waiting."""
+        """Send one pull request; return `None` if `seek` interrupts it."""
         pull = self._puller.pull(
             queue,
             position,
@@ -383,7 +411,7 @@ class AsyncPullConsumer(AsyncLifetime):
             self._waiting.pop(queue, None)
 
     def _inflate(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
-        """Inflates bodies; returns no more messages than `pull_bytes_max` allows, but one."""
+        """Decompress and return as many messages as fit in `pull_bytes_max`, at least one."""
         size = 0
         for number, message in enumerate(messages):
             open_body(message)
@@ -402,7 +430,7 @@ class AsyncPullConsumer(AsyncLifetime):
         return known
 
     async def _join(self, topic: str) -> None:
-        """Tells brokers of the group, which makes them create it: commits need it to exist."""
+        """Announce the group in a heartbeat, so that the brokers create it before a commit."""
         member = self._member
         if member is not None and topic in member.topics:
             return
@@ -421,15 +449,15 @@ class AsyncPullConsumer(AsyncLifetime):
         await self._session.heartbeat_now()
 
     def _announced(self, topics: list[str]) -> list[SubscriptionData]:
-        """Returns the subscriptions that heartbeats name. Each pull carries its own filter."""
+        """Return the subscriptions for heartbeats. Each pull carries its own filter."""
         return [SubscriptionData(topic=name, version=self._clock.wall_ms()) for name in topics]
 
 
 def _moved_to(position: int, result: PullResult) -> int:
-    """Returns where to go on: the broker has other plans than the position.
+    """Return the offset to which the group was reset.
 
     Raises:
-        OffsetOutOfRangeError: It has none, the position just lies outside the queue.
+        OffsetOutOfRangeError: There was no reset; the position is outside the queue.
     """
     nearest = min(max(position, result.offset_min), result.offset_max)
     if position != nearest == result.next_offset:

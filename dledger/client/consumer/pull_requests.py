@@ -1,4 +1,4 @@
-"""One pull: from whichever replica can answer it."""
+"""PULL_MESSAGE requests and the choice of the replica that serves them."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ _STATUS = {
     int(ResponseCode.PULL_OFFSET_MOVED): PullStatus.OFFSET_ILLEGAL,
 }
 _FLAGS = int(PullFlag.SUSPEND | PullFlag.SUBSCRIPTION)
-_GRACE_S = 5.0  # how much longer than the broker's own limit we wait for an answer
+_GRACE_S = 5.0  # added to the broker's long-poll timeout
 
 
 class Puller:
-    """Pulls for one consumer group.
+    """The sender of one consumer group's pull requests.
 
-    Any replica may answer a pull: all show committed messages only. The leader is asked first;
-    one that cannot be reached is left out until the leader is known again, so reading goes on
-    while a group elects.
+    Any replica can serve a pull, since replicas expose only committed messages. The leader is
+    preferred. While it is unreachable, pulls go to another replica, so consumption continues during
+    an election.
     """
 
     def __init__(self, session: ClientSession, group: str) -> None:
@@ -57,24 +57,26 @@ class Puller:
         has_unfinished: bool = False,
         committed: Callable[[], int | None] = lambda: None,
     ) -> PullResult:
-        """Reads messages of a queue from an offset on; compressed bodies stay so, see `inflate`.
+        """Pull messages from a queue, leaving compressed bodies compressed.
 
         Args:
-            queue: The queue.
-            offset: First offset wanted.
-            subscription: Which tags are wanted.
-            count_max, bytes_max: Bounds of the answer; one message comes whatever its size.
-            suspend_s: How long the broker may wait for a message if there is none; 0: not at all.
-            has_unfinished: Whether messages from before are still to be processed: if the group was
-                moved, they do not count any more, even if it was moved to this very offset.
-            committed: Tells what this member has committed last, if that is certain. It is said
-                again: the commit of an earlier owner may have been held up on its way, and have
-                come after that.
+            queue: The queue to read.
+            offset: The first offset to return.
+            subscription: The filter.
+            count_max, bytes_max: Limits of the response. The first message may exceed `bytes_max`.
+            suspend_s: The long-poll timeout; 0 returns immediately.
+            has_unfinished: Whether earlier messages are still unprocessed. If so, the broker
+                reports a
+                reset even to `offset` itself, because the reset invalidates those messages.
+            committed: Returns this member's last committed offset, if it is certain. The pull
+                repeats
+                it, in case a delayed commit of the previous owner has overwritten it.
 
         Raises:
-            BrokerResponseError: The broker refused: no such topic, queue or permission.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: Nobody answered; trying
-                again asks another replica.
+            BrokerResponseError: The topic or queue does not exist, or permission is denied.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: There was no response. A
+                retry
+                goes to another replica.
         """
         header = PullMessageHeader(
             consumer_group=self._group,
@@ -90,7 +92,8 @@ class Puller:
             bytes_max=bytes_max,
         )
         address = await self._address(queue)
-        # Only over the connection that commits take: elsewhere a newer one might overtake it.
+        # Send the offset only on the connection that carries commits. On any other, it could arrive
+        # after a newer commit.
         known = committed()
         if known is not None and address == self._session.known_leader(queue.broker_name):
             header.sys_flag |= int(PullFlag.COMMIT_OFFSET)
@@ -121,7 +124,7 @@ class Puller:
         offset: int,
         subscription: Subscription,
     ) -> PullResult:
-        """Returns what an answer says; notes which replica it suggests."""
+        """Decode a response and remember the replica that it suggests."""
         status = _STATUS.get(response.code)
         if status is None:
             raise response_error(response, address)
@@ -133,8 +136,8 @@ class Puller:
             messages = _decode(response.body, queue, offset, subscription, packed)
             if bounds.next_begin_offset <= offset:
                 raise RemoteProtocolError(
-                    f"pull of {queue} at {offset} found messages but goes on at "
-                    f"{bounds.next_begin_offset}"
+                    f"pull of {queue} at offset {offset} returned messages but did "
+                    f"not advance: next offset {bounds.next_begin_offset}"
                 )
         return PullResult(
             status,
@@ -178,7 +181,7 @@ def _decode(
     subscription: Subscription,
     packed: list[ReceivedMessage],
 ) -> list[ReceivedMessage]:
-    """Returns the messages that were asked for; brokers may send some before, or of other tags."""
+    """Decode messages, dropping those before `offset` and those with another tag."""
     messages = decode_run(body, broker_name=queue.broker_name, packed=packed)
     if subscription.tags:
         messages = [message for message in messages if subscription.matches(message.tags)]

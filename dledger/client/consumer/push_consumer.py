@@ -1,10 +1,4 @@
-"""Delivers the messages of a consumer group to an asyncio program.
-
-Three forms: `async for message in consumer` and `await consumer.poll(timeout_s)`, where a message
-counts as processed when its task asks for the next one; and `await consumer.run(handler)`, where it
-does when the handler returns. Either way processing comes before committing, so each message is
-delivered at least once.
-"""
+"""The asyncio push consumer."""
 
 from __future__ import annotations
 
@@ -44,16 +38,22 @@ AsyncBatchHandler = Callable[[list[ReceivedMessage]], Awaitable[object] | None]
 
 
 class AsyncPushConsumer(AsyncLifetime):
-    """A member of a consumer group; its share of the queues follows who else is there.
+    """A consumer that is assigned a share of its group's queues and prefetches their messages.
 
-    Use as `async with AsyncPushConsumer(...) as consumer`, or call `start` and `close`.
+    Use it as `async with AsyncPushConsumer(...) as consumer`, or call `start` and `close`. The
+    queues are rebalanced when members join or leave. There are three ways to receive messages:
 
-    Delivery guarantees: every message at least once, in the order of its queue except for those
-    that come again after a failure; with `ordered` those too. After a fail-over of brokers nothing
-    is skipped, and nothing that was committed comes again.
+    * `await consumer.run(handler)` acknowledges a message when the handler returns.
+    * `async for message in consumer` acknowledges it when the loop requests the next one.
+    * `await consumer.poll(timeout_s)` acknowledges it when the same task polls again.
+
+    Every message is delivered at least once, because its offset is committed only after it is
+    acknowledged. Messages arrive in queue order, except for redeliveries after a failure; `ordered`
+    keeps the order for those too. A broker failover skips no message and redelivers none whose
+    offset was committed.
 
     Concurrency:
-        Methods belong to the loop that `start` ran on.
+        Call methods on the event loop that ran `start`, unless they are marked as thread-safe.
     """
 
     def __init__(
@@ -73,43 +73,48 @@ class AsyncPushConsumer(AsyncLifetime):
         config: PushConsumerConfig | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """Checks the arguments; connects to nothing.
+        """Validate the arguments. No connection is made before `start`.
 
         Args:
-            group: Consumer group; its members share the messages, and its offsets are kept.
-            subscriptions: Topic to tag expression: `*`, or tags joined by `||`; or to a condition
-                on properties, `Sql("a > 5")`. Members of a group that read a topic must filter it
-                alike; each topic is shared out among those that subscribe to it.
-            nameserver: `host:port`, several joined by `;`, or a sequence; by default the variable
-                `DLEDGER_NAMESERVER`.
-            tls: `True`, or a `TlsConfig` that names an authority; by default as the variables
-                `DLEDGER_TLS`, `DLEDGER_TLS_CA`, … say, and else in plain text.
-            access_key, secret_key: Name and secret of a user, if the cluster asks for one; by
-                default the variables `DLEDGER_ACCESS_KEY` and `DLEDGER_SECRET_KEY`, or the file
-                that `DLEDGER_CREDENTIALS` names.
-            consume_from: Where the group begins in a queue of which it never committed an offset.
-            message_model: `BROADCASTING`: every member gets every message, and each keeps its own
-                offsets in a local file.
-            ordered: Keep the order of every queue: one message of it in hand at a time, also across
-                members; a message that fails holds up those behind it until it succeeds or, after
-                its last failure, is a dead letter. The same for all members.
-            manual_ack: No message counts as processed by itself: `ack` is to be called for each,
-                from wherever and in whatever order. What is left open comes again when the consumer
-                has closed, and with it what was processed behind it in its queue. No more than
-                `queue_messages_max` of a queue are open at a time.
-            hooks: Run around handlers, and for each message that is handed out without one; see
-                `dledger.client.hooks`.
+            group: The consumer group. Its members share the messages and the committed offsets.
+            subscriptions: A filter for each topic: `*`, tags joined by `||`, or a condition on
+                properties such as `Sql("a > 5")`. All members that subscribe to a topic must use
+                the
+                same filter. A topic's queues are divided among the members that subscribe to it.
+            nameserver: A `host:port` address, several joined by `;`, or a sequence of addresses.
+                Defaults to the environment variable `DLEDGER_NAMESERVER`.
+            tls: `True`, or a `TlsConfig` that names a CA. Defaults to the environment variables
+                `DLEDGER_TLS`, `DLEDGER_TLS_CA` and so on, and to plain text if they are unset.
+            access_key, secret_key: The user name and secret, if the cluster requires them. Default
+                to
+                `DLEDGER_ACCESS_KEY` and `DLEDGER_SECRET_KEY`, or to the file that
+                `DLEDGER_CREDENTIALS` names.
+            consume_from: The initial offset in a queue for which the group has no committed offset.
+            message_model: With `CLUSTERING`, each message goes to one member. With `BROADCASTING`,
+                every member receives every message and keeps its offsets in a local file.
+            ordered: Process one message of each queue at a time, across all members. A failed
+                message
+                blocks its queue until it succeeds or is dead-lettered. All members must use the
+                same
+                value. Not available with `BROADCASTING`.
+            manual_ack: Require a call to `ack` or `nack` for each message, from any thread and in
+                any
+                order. After `close`, an unacknowledged message is redelivered, as are all later
+                messages of its queue. At most `config.queue_messages_max` messages per queue can be
+                unacknowledged.
+            hooks: Run around each handler call, and for each message that an iterator or `poll`
+                returns; see `dledger.client.hooks`.
             config: Intervals and limits.
-            clock: For tests.
+            clock: A replacement for the system clock, for tests.
 
         Raises:
-            ConfigError, InvalidParameterError: An argument is wrong.
+            ConfigError, InvalidParameterError: An argument is invalid.
         """
         validate_group(group)
         consume_from = one_of(ConsumeFrom, consume_from, "consume_from")
         message_model = one_of(MessageModel, message_model, "message_model")
         if ordered and message_model is MessageModel.BROADCASTING:
-            raise ConfigError("ordered", True, "is for groups that share queues, not broadcasting")
+            raise ConfigError("ordered", True, "is not available with broadcasting")
         clock = clock or SystemClock()
         wanted = subscribe_all(subscriptions, clock.wall_ms())
         self.group = group
@@ -141,24 +146,26 @@ class AsyncPushConsumer(AsyncLifetime):
         self._closed = False
         self._closing: asyncio.Task[None] | None = None
         self._closes_after_run = False
-        self.handlers_outside = 0  # that a synchronous front has in its own threads
+        self.handlers_outside = 0  # handlers running in threads of the blocking client
 
     def __repr__(self) -> str:
         return f"<AsyncPushConsumer {self.group} {self._reader!r}>"
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Joins the group and begins to read. Needs no broker to be up yet.
+        """Join the group and start prefetching. The brokers need not be running yet.
+
+        If this fails, the consumer is closed. A permission that is revoked later raises no error:
+        the consumer logs it and resumes when the permission is restored.
 
         Raises:
-            BrokerResponseError: A broker refuses a condition in SQL, or other members of the group
-                filter a topic in another way. The consumer is closed then.
-            NotAdmittedError, PermissionDeniedError: A broker does not know the user, or he lacks a
-                right. As before. A right that is taken away later is only logged: the consumer
-                waits, and goes on when it is there again.
-            ConfigError: The file for the offsets of a broadcasting consumer cannot be used. As
-                before.
+            BrokerResponseError: A broker rejects an SQL filter, or other members of the group use a
+                different filter for a topic.
+            NotAdmittedError, PermissionDeniedError: Authentication failed, or the user lacks a
+                permission.
+            ConfigError: The offset file of a broadcasting consumer cannot be used.
+            ClientClosedError: The consumer has been closed.
         """
         if self._closed:
             raise ClientClosedError("a closed consumer cannot be started again; make a new one")
@@ -176,22 +183,22 @@ class AsyncPushConsumer(AsyncLifetime):
                 raise
 
     def forked(self) -> None:
-        """Leaves everything to the parent, in a child that was forked from it."""
+        """Mark the consumer as closed in a forked child. Called automatically."""
         self._closed = True
 
     def stop(self) -> None:
-        """Ends iteration and `run` after the message in hand; `close` is still to be called."""
+        """End iteration and `run` after the current message. You must still call `close`."""
         self._deliveries.stop()
 
     async def close(self) -> None:
-        """Leaves the group: stops delivery, waits for handlers, commits what is finished.
+        """Stop delivery, wait for running handlers, commit the offsets and leave the group.
 
-        Handlers get `drain_timeout_s`; what they have not finished then comes again, to another
-        member or later. A message in the hands of an iteration counts as unfinished. A second
-        call waits for the first one to end. Called by a handler, it returns at once: `run` closes
-        the consumer when the handlers have returned.
+        Handlers have `config.drain_timeout_s` to finish. Messages that are still unacknowledged
+        then are redelivered, including the current message of an iterator.
 
-        Concurrency: cancelling it ends the waiting, not the closing.
+        A second call waits for the first. A call from a handler returns immediately, and `run`
+        closes the consumer after all handlers have returned. If the call is cancelled, closing
+        continues in the background.
         """
         if self._handling.is_here:
             self._closes_after_run = True
@@ -226,7 +233,7 @@ class AsyncPushConsumer(AsyncLifetime):
         self._acks.close()
 
     async def _loop_ends(self) -> None:
-        self._deliveries.hurry()  # whoever could acknowledge something has ended
+        self._deliveries.abort_drain()  # no task is left to acknowledge anything
         if self._closing is None:
             await self.close()
         else:
@@ -238,7 +245,7 @@ class AsyncPushConsumer(AsyncLifetime):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Closes; without an exception, a message left by `break` or `poll` is acknowledged."""
+        """Close; without an exception, first acknowledge a message left by `break` or `poll`."""
         if kind is None:
             self._acks.on_consumer_exit()
         await super().__aexit__(kind, error, trace)
@@ -246,12 +253,12 @@ class AsyncPushConsumer(AsyncLifetime):
     # --- delivery -----------------------------------------------------------------------------
 
     def __aiter__(self) -> AsyncIterator[ReceivedMessage]:
-        """Iterates until `stop` or `close`; see `messages`."""
+        """Iterate over messages until `stop` or `close`; see `messages`."""
         self._check_started()
         return AsyncMessageIterator(self._acks, None, loop_site(sys._getframe(1)))
 
     def messages(self, *, idle_timeout_s: float | None = None) -> AsyncIterator[ReceivedMessage]:
-        """Iterates over messages as they come.
+        """Return an iterator over incoming messages.
 
         A message is acknowledged when the same iterator is asked for the next one, or when its task
         calls `commit`. After `break` or `return`, it is also acknowledged when the task requests
@@ -262,35 +269,41 @@ class AsyncPushConsumer(AsyncLifetime):
         from `next`, `islice` or `zip`; call `commit` to acknowledge it.
 
         Args:
-            idle_timeout_s: End when no message came for so long; by default only `stop` ends it.
+            idle_timeout_s: End the iteration after this many seconds without a message. By default,
+                only `stop` or `close` ends it.
 
         Raises:
-            ClientClosedError: Not started.
+            ClientClosedError: The consumer is closed or was not started.
         """
         self._check_started()
         return AsyncMessageIterator(self._acks, idle_timeout_s)
 
     def poll(self, timeout_s: float) -> Coroutine[Any, Any, ReceivedMessage | None]:
-        """Returns the next message or, after the timeout, `None`.
+        """Wait for the next message; return `None` on timeout or after `stop`.
 
-        The message that the calling task got before counts as processed; call its `nack` first if
-        it could not be. A task that fails or is cancelled with a message in hand gives it back.
+        The call acknowledges the calling task's previous message. To have that message redelivered,
+        call its `nack` first. If the task fails or is cancelled, its unacknowledged message is
+        redelivered immediately.
+
+        Raises:
+            ClientClosedError: The consumer is closed or was not started.
         """
         self._check_started()
         return self._acks.poll(timeout_s)
 
     def ack(self, message: ReceivedMessage) -> bool:
-        """Says that a message is processed, if the consumer was made with `manual_ack`.
+        """Acknowledge a message. Requires `manual_ack`. Thread-safe.
 
-        Any thread or task, at any time, in any order. The group's offset moves past a message when
-        all before it in its queue are processed, too.
+        Messages can be acknowledged in any order. The group's offset advances past a message once
+        all earlier messages of its queue are acknowledged too.
 
         Returns:
-            Whether this ended it. `False`: it was ended before, or the consumer has lost its queue
-            or was closed; then it comes again.
+            `True` if this call acknowledged the message. `False` if it was already acknowledged or
+            rejected, or if the consumer has lost the queue or is closed. In the last two cases the
+            message is redelivered.
 
         Raises:
-            LocalProtocolError: (definite) The consumer's messages count as processed by themselves.
+            LocalProtocolError: (definite) The consumer was created without `manual_ack`.
         """
         return self._acknowledged().acknowledge(message)
 
@@ -302,65 +315,87 @@ class AsyncPushConsumer(AsyncLifetime):
         reason: str = "",
         dead_letter: bool = False,
     ) -> bool:
-        """Says that a message could not be processed, where `ack` would say that it was.
+        """Reject a message, so that it is redelivered. Requires `manual_ack`. Thread-safe.
 
-        Arguments as `ReceivedMessage.nack`, which is for handlers; results and errors as `ack`.
+        Without `manual_ack`, use `ReceivedMessage.nack`.
+
+        Args:
+            message: The message that could not be processed.
+            delay: The time until redelivery, in seconds or as a `timedelta`. By default it grows
+                with
+                each failure.
+            reason: A description of the failure.
+            dead_letter: Move the message to the dead-letter queue instead of redelivering it.
+
+        Returns:
+            Whether this call rejected the message; see `ack`.
+
+        Raises:
+            LocalProtocolError: (definite) The consumer was created without `manual_ack`.
         """
         deliveries = self._acknowledged()
         return deliveries.reject(message, delay, reason=reason, dead_letter=dead_letter)
 
     def pause(self) -> None:
-        """Hands out no more messages until `resume`. Any thread, or a handler.
+        """Suspend delivery until `resume`. Thread-safe, and allowed in a handler.
 
-        Handlers under way go on, and whoever asks for a message waits. The consumer stays a member
-        and keeps its queues: what waits in them waits for it. To leave them to others, close it.
+        Running handlers continue, while iterators and `poll` wait. The consumer stays in the group
+        and keeps its queues, so no other member receives their messages. To release the queues,
+        call `close`.
         """
         self._deliveries.pause()
 
     def resume(self) -> None:
-        """Hands out messages again."""
+        """Resume delivery after `pause`. Thread-safe."""
         self._deliveries.resume()
 
     @property
     def is_paused(self) -> bool:
-        """Whether it was paused and not resumed."""
+        """Whether delivery is paused."""
         return self._deliveries.is_paused
 
     def commit(self) -> Coroutine[Any, Any, None]:
-        """Commits what is processed, and with it what the calling task has in hand.
+        """Acknowledge the calling task's messages and commit the offsets now.
+
+        Offsets are also committed every `config.commit_interval_s` and on `close`.
 
         Raises:
-            DLedgerError: Some queue's offset could not be committed; it is tried again with the
-                next commit.
+            DLedgerError: The offset of a queue could not be committed. The next commit retries it.
 
         Durability:
-            On return the offsets are committed by a majority.
+            On return, a majority of replicas has the offsets.
         """
         self._check_started()
         self._acks.on_commit()
         return self._reader.commit()
 
-    # --- handlers -------------------------------------------------------------------------------
+    # --- handlers -----------------------------------------------------------------------------
 
     async def run(self, handler: AsyncHandler, *, concurrency: int = 1) -> None:
-        """Hands every message to `handler` until `stop` or `close`.
+        """Call `handler` for each message until `stop` or `close`.
 
-        A message is processed when the handler returns. If it raises, or has called `nack`, the
-        message goes back to the broker and comes again later; others go on meanwhile. So it does
-        with a `CancelledError` of the handler's own making. What ends programs, such as
-        `SystemExit`, ends this as well, and the message comes again. Exceptions are logged.
+        A message is acknowledged when the handler returns. If the handler raises or calls the
+        message's `nack`, the message is sent back to the broker and redelivered later, while other
+        messages continue. Exceptions are logged. A `CancelledError` counts as a failure too, unless
+        the handler's task was cancelled.
+
+        An exception that ends the program, such as `SystemExit`, propagates, and its message is
+        redelivered. If `run` is cancelled, the messages being processed are redelivered, and `run`
+        can be called again.
 
         Args:
-            handler: Called with each message; what it returns is awaited if that is possible. A
-                plain function must be quick: nothing else happens on the loop meanwhile.
-            concurrency: Calls at a time; with more than one, the order of a queue is kept only if
+            handler: A function or coroutine function that takes a message. A plain function blocks
+                the
+                event loop, so it must be fast.
+            concurrency: The number of concurrent handler calls. Above 1, queue order is kept only
+                if
                 the consumer is `ordered`.
 
         Raises:
-            LocalProtocolError: (definite) The handler would not do anything, or has not: it is a
-                generator, say. No message counts as processed.
-
-        Concurrency: after a cancellation the messages in hand come again; it may be called anew.
+            LocalProtocolError: (definite) Calling the handler does not run its body, as with a
+                generator function. The message is not acknowledged.
+            ConfigError: `concurrency` is less than 1.
+            ClientClosedError: The consumer is closed or was not started.
         """
         self._check_started()
         check_handler(handler, "the handler", awaits=True)
@@ -374,43 +409,47 @@ class AsyncPushConsumer(AsyncLifetime):
         wait_s: float = 1.0,
         concurrency: int = 1,
     ) -> None:
-        """Hands messages to `handler` in lists, for bulk inserts, until `stop` or `close`.
+        """Call `handler` with lists of messages until `stop` or `close`, as for bulk inserts.
 
-        All of them are processed when the handler returns, but for those whose `nack` was called.
-        If it raises, the messages are redelivered at once, each in a list of its own. Only a
-        failure of such a list counts as a retry of its message. Otherwise as `run`.
+        When the handler returns, all messages are acknowledged except those whose `nack` was
+        called. If it raises, the messages are redelivered immediately, each in a list of its own.
+        Only the failure of a single-message list counts towards that message's retry limit. In
+        other respects this works like `run`.
 
-        An `ordered` consumer hands over messages of one queue, as many as are there. After an
-        exception or a `nack`, what is behind that message waits for it.
+        An `ordered` consumer passes the available messages of one queue without waiting for more.
+        After an exception or a `nack`, the later messages of the queue wait for the failed one.
 
         Args:
-            handler: Called with a list of messages.
-            count_max: At most so many.
-            wait_s: How long the first message of a batch waits for others.
-            concurrency: Calls at a time.
+            handler: A function or coroutine function that takes a list of messages.
+            count_max: The maximum number of messages in a list, from 1 to 100,000.
+            wait_s: How long the first message of a list waits for more.
+            concurrency: The number of concurrent handler calls.
 
         Raises:
-            ConfigError: A limit makes no sense, or the consumer is `ordered` with `manual_ack`.
-            LocalProtocolError: As `run`.
+            ConfigError: An argument is out of range, or the consumer has both `ordered` and
+                `manual_ack`.
+            LocalProtocolError, ClientClosedError: See `run`.
         """
         self._check_started()
         check_handler(handler, "the handler", awaits=True)
-        self.batches(count_max, wait_s)  # which checks them
-        self._reader.allow(count_max * (concurrency + 1))
+        self.batches(count_max, wait_s)  # validates the arguments
+        self._reader.raise_prefetch_limit(count_max * (concurrency + 1))
         await self._run(
             lambda: self._handling.work(handler, self.batches(count_max, wait_s)), concurrency
         )
 
     def batches(self, count_max: int, wait_s: float) -> Batches | OrderedBatches:
-        """Returns what gathers the batches of one worker. Errors as `run_batches`."""
+        """Return a batch collector for one worker. For internal use; see `run_batches`."""
         if not self._ordered:
             return Batches(self._deliveries, count_max, wait_s)
         if isinstance(self._deliveries, AcknowledgedDeliveries):
-            raise ConfigError("manual_ack", True, "with `ordered` gives one message at a time")
+            raise ConfigError(
+                "manual_ack", True, ("cannot be combined with `ordered` in run_batches")
+            )
         return OrderedBatches(self._deliveries, count_max, wait_s)
 
     async def _run(self, work: Callable[[], Coroutine[Any, Any, None]], concurrency: int) -> None:
-        """Has some tasks call a handler, until there is no more to be done."""
+        """Run `work` in `concurrency` tasks until all have returned."""
         if concurrency < 1:
             raise ConfigError("concurrency", concurrency, "must be at least 1")
         async with asyncio.TaskGroup() as group:
@@ -421,28 +460,28 @@ class AsyncPushConsumer(AsyncLifetime):
         if self._handling.misuse is not None:
             raise self._handling.misuse
 
-    # --- looking ------------------------------------------------------------------------------
+    # --- assignment ---------------------------------------------------------------------------
 
     @property
     def assignment(self) -> list[MessageQueue]:
-        """The queues this member holds now, sorted."""
+        """The queues currently assigned to this consumer, sorted."""
         return self._reader.assignment
 
     async def wait_assigned(self, timeout_s: float = 10.0) -> bool:
-        """Waits until queues were shared out for the first time; `False` after the timeout."""
+        """Wait for the first rebalance to complete; return `False` on timeout."""
         self._check_started()
         return await self._reader.wait_assigned(timeout_s)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     @property
     def reader(self) -> GroupReader:
-        """The part below delivery, for the synchronous front."""
+        """The consumer's coordinator. For internal use."""
         return self._reader
 
     def _acknowledged(self) -> AcknowledgedDeliveries:
         if not isinstance(self._deliveries, AcknowledgedDeliveries):
-            text = "messages of this consumer count as processed by themselves: see manual_ack"
+            text = "ack() and nack() require a consumer created with manual_ack=True"
             raise LocalProtocolError(text)
         return self._deliveries
 

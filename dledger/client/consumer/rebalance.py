@@ -1,4 +1,4 @@
-"""Shares a group's queues out among its members: each comes to the same result by itself."""
+"""Client-side rebalancing: every member computes the same assignment independently."""
 
 from __future__ import annotations
 
@@ -25,11 +25,18 @@ logger = logging.getLogger(__name__)
 _UNBALANCED_S = 1.0
 _RETRY_TOPIC_MIN_S = 0.25
 _HAND_OVER_S = 0.1
-_PATIENCE_S = 1.0  # with a broker group that does not answer while others do
+_PATIENCE_S = 1.0  # for a broker group that does not respond while others do
 
 
 class Rebalance:
-    """Has a member hold its share of its topics' queues. One loop."""
+    """The task that keeps a member's queue assignment up to date. Not thread-safe.
+
+    Args:
+        message_model: With `BROADCASTING`, every member is assigned all queues.
+        assigned: The queues to update.
+        retry_topic: The group's retry topic, which may be created late, or an empty string.
+        unbalanced: An event that is set whenever the assignment may have changed.
+    """
 
     def __init__(
         self,
@@ -38,29 +45,17 @@ class Rebalance:
         topics: Iterable[str],
         config: PushConsumerConfig,
         message_model: MessageModel,
-        held: HeldQueues,
+        assigned: HeldQueues,
         *,
         retry_topic: str,
         unbalanced: asyncio.Event,
     ) -> None:
-        """Does nothing before `run`.
-
-        Args:
-            session: Speaks with nameservers and brokers.
-            group: The consumer group.
-            topics: To share out.
-            config: Strategy and intervals.
-            message_model: If broadcasting, every member holds all queues.
-            held: The queues held, which this gives and takes.
-            retry_topic: The group's, which may come into being late; empty if it reads none.
-            unbalanced: Set whenever the share may have changed.
-        """
         self._session = session
         self._group = group
         self._topics = frozenset(topics)
         self._config = config
         self._message_model = message_model
-        self._held = held
+        self._held = assigned
         self._retry_topic = retry_topic
         self._unbalanced = unbalanced
         self._balanced_once = asyncio.Event()
@@ -75,7 +70,7 @@ class Rebalance:
         )
 
     async def wait_balanced(self, timeout_s: float) -> bool:
-        """Waits for the first share-out; `False` after the timeout."""
+        """Wait for the first rebalance; return `False` on timeout."""
         try:
             async with asyncio.timeout(timeout_s):
                 await self._balanced_once.wait()
@@ -84,16 +79,16 @@ class Rebalance:
         return True
 
     def route_changed(self, topic: str) -> None:
-        """Shares out again soon if the topic is one of ours."""
+        """Request a rebalance if `topic` is subscribed."""
         if topic in self._topics:
             self._unbalanced.set()
 
     async def run(self) -> None:
-        """Shares out at its interval and whenever the share may have changed, until cancelled."""
+        """Rebalance periodically and on request, until cancelled."""
         try:
             await self._run()
         finally:
-            if self._moving:  # what is given up shall be committed
+            if self._moving:  # let revoked queues commit their offsets
                 _, late = await asyncio.wait(list(self._moving.values()), timeout=_PATIENCE_S)
                 for task in late:
                     task.cancel()
@@ -123,7 +118,7 @@ class Rebalance:
             else:
                 pause = min(pause, _UNBALANCED_S)
             if ready and retry_misses:
-                # It comes into being with the group, a moment after its first member, or never.
+                # The retry topic appears shortly after the group's first member joins, or never.
                 pause = min(pause, backoff_s(retry_misses, _RETRY_TOPIC_MIN_S, pause))
             try:
                 async with asyncio.timeout(pause):
@@ -132,12 +127,12 @@ class Rebalance:
                 pass
 
     async def _rebalance(self, topic: str) -> bool:
-        """Takes and gives up queues of one topic; returns whether all is as it should be."""
+        """Rebalance one topic; return whether its assignment is complete."""
         try:
             route = await self._session.route(topic)
         except RouteNotFoundError:
-            await self._session.meet_groups()  # one of them will create it
-            return False  # asked again soon
+            await self._session.meet_groups()  # one of the broker groups will create the topic
+            return False  # retried soon
         names = sorted({queue.broker_name for queue in route.subscribe_queues})
         if not names:
             self._session.refresh_soon(topic)
@@ -147,13 +142,13 @@ class Rebalance:
         if self._message_model is MessageModel.CLUSTERING:
             members = await self._members(topic, names)
             if self._session.client_id not in members:
-                # The leader does not know us (yet), so no one else reckons with us either.
+                # The leader does not list us yet, so the other members do not count us either.
                 await self._session.heartbeat_now()
                 members = await self._members(topic, names)
             wanted = self._allocate(route.subscribe_queues, members, self._session.client_id)
         self._wanted[topic] = wanted
-        held = [queue for queue in self._held.windows if queue.topic == topic]
-        change = difference(held, wanted)
+        assigned = [queue for queue in self._held.windows if queue.topic == topic]
+        change = difference(assigned, wanted)
         if change.revoked or change.added:
             logger.info(
                 "rebalance group=%s topic=%s members=%d take=%s give_up=%s",
@@ -167,10 +162,10 @@ class Rebalance:
         return is_complete and self._session.client_id in members
 
     async def _apply(self, topic: str, change: Change, *, has_others: bool) -> bool:
-        """Makes a change; returns whether it is complete.
+        """Apply an assignment change; return whether it is complete.
 
-        Each broker group has a task of its own, which is not waited for if the group is silent; it
-        gets no second one meanwhile.
+        Each broker group has at most one task per topic. The task of an unresponsive broker group
+        is not awaited.
         """
         tasks: set[asyncio.Task[bool]] = set()
         late: set[asyncio.Task[bool]] = set()
@@ -195,9 +190,10 @@ class Rebalance:
     async def _move(
         self, revoked: list[MessageQueue], added: list[MessageQueue], *, has_others: bool
     ) -> bool:
-        """Gives up and takes queues of one topic in one broker group.
+        """Revoke and add queues of one topic in one broker group.
 
-        If the group has other members, one of them may be about to commit what is taken.
+        If the consumer group has other members, pause first so that the previous owner of an added
+        queue can commit.
         """
         await self._held.give_up(revoked)
         if added and has_others:
@@ -206,7 +202,7 @@ class Rebalance:
         results = await side_by_side([partial(self._held.take_over, queue) for queue in takeable])
         for queue, error in zip(takeable, results, strict=True):
             if error is not None:
-                logger.info("queue not taken yet queue=%s error=%s", queue, error)
+                logger.info("cannot start an assigned queue yet queue=%s error=%s", queue, error)
                 self.hindrance = error
         return len(takeable) == len(added) and not any(results)
 
@@ -215,7 +211,7 @@ class Rebalance:
         log_failure(task)
 
     def _lacks_only_silent_ones(self, topic: str) -> bool:
-        """Whether some of the topic's queues are held, and the others are where nobody leads."""
+        """Return whether some queues are being pulled and all missing ones have no leader."""
         wanted = self._wanted.get(topic, ())
         lacking = [queue for queue in wanted if queue not in self._held.windows]
         return len(lacking) < len(wanted) and not any(
@@ -223,12 +219,13 @@ class Rebalance:
         )
 
     async def _members(self, topic: str, broker_names: Sequence[str]) -> list[str]:
-        """Returns who of the group reads a topic, as the first broker group says that answers.
+        """Return the members that subscribe to `topic`, from the first broker group that responds.
 
-        Members ask in the same order, those without a leader last, so that all hear the same.
+        All members query the broker groups in the same order, leaderless ones last, so that they
+        get the same list.
 
         Raises:
-            DLedgerError: None answers.
+            DLedgerError: No broker group responds.
         """
         names = sorted(broker_names, key=lambda name: not self._session.has_leader(name))
         for name in names:
@@ -241,7 +238,9 @@ class Rebalance:
                 )
             except BrokerResponseError as error:
                 self._session.refusals.note(error)
-                logger.debug("no members group=%s error=%s", self._group, error)
+                logger.debug(
+                    "cannot list the group's members group=%s error=%s", self._group, error
+                )
                 return []
             except DLedgerError:
                 if name == names[-1]:

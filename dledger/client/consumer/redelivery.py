@@ -1,12 +1,14 @@
-"""What happens to a message whose handler failed.
+"""Redelivery of messages whose processing failed.
 
-It goes back to the broker, which delivers it to the group again after a delay that grows with
-every failure, and puts it among the dead letters after the last one. Where that cannot be (nobody
-answers, a broadcasting consumer, or by choice), it stays in the consumer's window and is offered
-to the handler again later: the group's offset does not move past it, so a crash loses nothing.
+A failed message is normally sent back to the broker. The broker redelivers it after a delay that
+grows with each failure, and dead-letters it after the last retry.
 
-In order it always stays, for it would lose its place elsewhere. Only after its last failure it goes
-to the broker, as a dead letter, and lets those behind it pass.
+The message is redelivered locally instead if the broker is unreachable, the consumer is
+broadcasting, or the configuration says so. The group's offset does not advance past it, so a crash
+loses nothing.
+
+An ordered consumer always redelivers locally, to keep the order. After the last retry it sends the
+message to the dead-letter queue, which unblocks the later messages.
 """
 
 from __future__ import annotations
@@ -29,26 +31,32 @@ from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2
 logger = logging.getLogger(__name__)
 
 _REASON_LENGTH_MAX = 512
-_FIRST_LEVEL = 3  # of the delays after failures, as brokers choose them
+_FIRST_LEVEL = 3  # the delay level that brokers use for the first retry
 _ASK_S = 1.0
-_IS_GONE = "look message by offset failed"  # in the words of all brokers
+_IS_GONE = "look message by offset failed"  # the remark of dledger and RocketMQ brokers
 
 
 class LocalRedelivery:
-    """Offers failed messages again, after pauses that double up to a limit."""
+    """Exponential backoff for messages that are redelivered within the consumer."""
 
     def __init__(self, first_s: float, most_s: float) -> None:
         self._first_s = first_s
         self._most_s = most_s
 
     def failed(self, message: ReceivedMessage) -> float:
-        """Counts a failure in the message; returns the seconds until it comes again."""
+        """Count a failure of `message` and return its redelivery delay in seconds."""
         message.reconsume_times += 1
         return backoff_s(message.reconsume_times, self._first_s, self._most_s)
 
 
 class BrokerRedelivery:
-    """Hands failed messages back to the broker they came from."""
+    """The sender of failed messages back to their broker.
+
+    Args:
+        reconsume_max: The maximum number of redeliveries; `None` uses the group's setting.
+        timeout_s: The limit for sending one message back.
+        ordered: Send back only messages that are to be dead-lettered.
+    """
 
     def __init__(
         self,
@@ -59,15 +67,6 @@ class BrokerRedelivery:
         timeout_s: float,
         ordered: bool = False,
     ) -> None:
-        """Prepares it.
-
-        Args:
-            session: Speaks with the brokers.
-            group: The consumer group.
-            reconsume_max: How often a message may come again; None: as the group says.
-            timeout_s: Limit of handing one back.
-            ordered: Only what is dead is handed back.
-        """
         self._session = session
         self._group = group
         self._reconsume_max = reconsume_max
@@ -84,7 +83,10 @@ class BrokerRedelivery:
         taken: Callable[[], None],
         kept: Callable[[], None],
     ) -> None:
-        """Hands a message back in the background; calls `taken` or `kept` once. Loop only."""
+        """Send a message back in the background. Call on the event loop.
+
+        Afterwards, call `taken` if the broker has accepted the message, and `kept` otherwise.
+        """
 
         async def work() -> None:
             is_taken = False
@@ -101,11 +103,11 @@ class BrokerRedelivery:
         self._tasks.spawn(work(), f"send back {self._group}")
 
     async def drain(self, timeout_s: float) -> None:
-        """Waits for what is being handed back."""
+        """Wait up to `timeout_s` for the requests in flight."""
         await self._tasks.drain(timeout_s)
 
     async def _has_failed_for_good(self, message: ReceivedMessage, broker_name: str) -> bool:
-        """Whether a message that has failed once more may not come again."""
+        """Return whether a failed message has used up its retries."""
         limit = self._reconsume_max
         if limit is None:
             if not self._session.has_leader(broker_name):
@@ -115,7 +117,9 @@ class BrokerRedelivery:
                     self._session, broker_name, self._group, timeout_s=_ASK_S
                 )
             except DLedgerError as error:
-                logger.info("maximum of retries not known group=%s error=%s", self._group, error)
+                logger.info(
+                    "cannot read the group's retry limit group=%s error=%s", self._group, error
+                )
                 return False
             limit = GroupConfig(name=self._group).retry_max if config is None else config.retry_max
         return 0 <= limit <= message.reconsume_times
@@ -123,11 +127,10 @@ class BrokerRedelivery:
     async def send_back(
         self, message: ReceivedMessage, broker_name: str, rejection: Rejection
     ) -> bool:
-        """Hands a message back; returns whether the broker has it.
+        """Send a message back; return whether the broker confirmed it.
 
-        After `False` it may have it all the same, and the message come twice.
-
-        Durability: after `True` it is committed on a majority where it waits.
+        After `True`, a majority of replicas has the retry or dead letter. After `False`, the broker
+        may still have accepted it, so the message can be delivered twice.
         """
         header = ConsumerSendBackHeader(
             physical_offset=message.physical_offset,
@@ -136,7 +139,7 @@ class BrokerRedelivery:
             origin_message_id=message.offset_message_id,
             origin_topic=message.properties.get(Property.RETRY_TOPIC, message.topic),
             max_reconsume_times=self._reconsume_max,
-            # Half a character, as a cut text may have it, cannot travel.
+            # A lone surrogate cannot be encoded as UTF-8.
             reason=rejection.reason[:_REASON_LENGTH_MAX].encode(errors="replace").decode(),
             delay_ms=None if rejection.dead_letter else rejection.delay_ms,
         )
@@ -151,7 +154,7 @@ class BrokerRedelivery:
             if isinstance(error, BrokerResponseError) and _IS_GONE in error.remark:
                 return await self._send_copy(message, broker_name, rejection)
             logger.warning(
-                "message not handed back id=%s broker=%s error=%s",
+                "cannot send a failed message back id=%s broker=%s error=%s",
                 message.message_id,
                 broker_name,
                 error,
@@ -162,9 +165,9 @@ class BrokerRedelivery:
     async def _send_copy(
         self, message: ReceivedMessage, broker_name: str, rejection: Rejection
     ) -> bool:
-        """Sends a message to be retried that the broker does not hold any more.
+        """Send a copy to the retry topic, for a message that the broker has already deleted.
 
-        Brokers make a dead letter of what has failed more often than it may.
+        The broker dead-letters the copy if it exceeds the retry limit.
         """
         level = delay_level(rejection) or _FIRST_LEVEL + message.reconsume_times
         properties = {
@@ -189,15 +192,18 @@ class BrokerRedelivery:
                 broker_name, code, header, message.body, timeout_s=self._timeout_s
             )
         except DLedgerError as error:
-            logger.warning("no copy to retry id=%s error=%s", message.message_id, error)
+            logger.warning(
+                "cannot send a copy to the retry topic id=%s error=%s", message.message_id, error
+            )
             return False
         return True
 
 
 def delay_level(rejection: Rejection) -> int:
-    """Returns what a broker that knows only levels should do: the next level that is not shorter.
+    """Return the lowest delay level that covers the requested delay, or the highest level.
 
-    0 lets the broker choose, -1 is the dead letters.
+    This is for brokers without arbitrary delays. Level 0 lets the broker choose, and -1 selects the
+    dead-letter queue.
     """
     if rejection.dead_letter:
         return -1

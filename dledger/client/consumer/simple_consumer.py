@@ -1,4 +1,4 @@
-"""Receives messages one by one and acknowledges each: no queues, no rebalance, no offsets."""
+"""The asyncio simple consumer, which leases and acknowledges individual messages."""
 
 from __future__ import annotations
 
@@ -49,20 +49,21 @@ _RETRY_TOPIC_LOOK_S = 2.0
 
 
 class AsyncSimpleConsumer(AsyncLifetime):
-    """A member of a consumer group that shares every queue with the other members.
+    """A consumer that shares all queues with its group and acknowledges each message itself.
 
-    A message received is out: nobody else of the group gets it for `invisible_s` seconds. Then it
-    comes again, unless it was acknowledged before; after the group's maximum of deliveries
-    (`retry_max` and the first one) it is a dead letter. What is out and what is acknowledged is
-    replicated by the brokers: a change of leader costs neither, and receipt handles stay valid.
+    There is no rebalancing and there are no offsets to commit. Use it as `async with
+    AsyncSimpleConsumer(...) as consumer`, or call `start` and `close`.
 
-    At least once: a message whose acknowledgement fails, or comes too late, comes again.
+    `receive` leases each message: it is invisible to the rest of the group for `invisible_s`
+    seconds. Unless `ack` succeeds within that time, the message is redelivered, so delivery is at
+    least once. After the group's `retry_max` redeliveries it moves to the dead-letter queue. Leases
+    and acknowledgements are replicated, so they and their receipt handles survive a failover.
 
-    A group may go from pulling or push consumers to simple ones and back: it goes on where it was.
-    Do not mix both at a time; push consumers would reckon with this member.
+    A group can switch between simple consumers and pull or push consumers without losing its
+    offsets. Do not run both kinds at once: push consumers would assign queues to this member.
 
     Concurrency:
-        Methods belong to the loop that `start` ran on; several `receive` may run at a time.
+        Call all methods on the event loop that ran `start`. Concurrent `receive` calls are allowed.
     """
 
     def __init__(
@@ -79,21 +80,22 @@ class AsyncSimpleConsumer(AsyncLifetime):
         config: SimpleConsumerConfig | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """Checks the arguments; connects to nothing.
+        """Validate the arguments. No connection is made before `start`.
 
         Args:
-            group: Consumer group.
-            subscriptions: Topic to tags (`*`, or some joined by `||`), or to a condition in SQL.
-            nameserver, tls, access_key, secret_key: As for `AsyncProducer`.
-            consume_from: Where the group begins in a queue it has never been in: `EARLIEST` or
-                `LATEST`.
+            group: The consumer group.
+            subscriptions: A filter for each topic: `*`, tags joined by `||`, or an `Sql` object.
+            nameserver, tls, access_key, secret_key: The connection settings; see `AsyncProducer`.
+            consume_from: The initial offset in a queue that the group has never consumed:
+                `EARLIEST`
+                or `LATEST`.
             hooks: Run on the messages that `receive` returns; see `dledger.client.hooks`. A message
                 for which a hook raises is logged, left out, and redelivered after `invisible_s`.
-            config: Limits.
-            clock: For tests.
+            config: Timeouts and limits.
+            clock: A replacement for the system clock, for tests.
 
         Raises:
-            ConfigError, InvalidParameterError: An argument is wrong.
+            ConfigError, InvalidParameterError: An argument is invalid.
         """
         validate_group(group)
         consume_from = one_of(ConsumeFrom, consume_from, "consume_from")
@@ -119,7 +121,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         self._retry = everything(RETRY_PREFIX + group, self._clock.wall_ms())
         self._retry_looked_s: float | None = None
         self._member: Member | None = None
-        # Questions under way, at most one for each place; they outlive the call that asked.
+        # Long polls in flight, at most one per source. They outlive the call that started them.
         self._questions: dict[Source, asyncio.Task[bool]] = {}
         self._turn = 0
         self._closed = False
@@ -127,16 +129,19 @@ class AsyncSimpleConsumer(AsyncLifetime):
     def __repr__(self) -> str:
         return f"<AsyncSimpleConsumer {self.group} topics={sorted(self._subscriptions)}>"
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Joins the group. Needs no broker to be up yet.
+        """Join the group. The brokers need not be running yet.
+
+        If this fails, the consumer is closed.
 
         Raises:
-            BrokerResponseError: A broker refuses a condition in SQL, or other members of the group
-                filter a topic in another way.
-            NotAdmittedError, PermissionDeniedError: A broker does not know the user, or he lacks a
-                right.
+            BrokerResponseError: A broker rejects an SQL filter, or other members of the group use a
+                different filter for a topic.
+            NotAdmittedError, PermissionDeniedError: Authentication failed, or the user lacks a
+                permission.
+            ClientClosedError: The consumer has been closed.
         """
         if self._closed:
             raise ClientClosedError("a closed consumer cannot be started again; make a new one")
@@ -148,13 +153,16 @@ class AsyncSimpleConsumer(AsyncLifetime):
             self._member = self._session.join(self._data(), list(self._subscriptions), lambda: None)
             await self._session.heartbeat_now()
             await check_agreement(self._session, self.group, self._subscriptions.values())
-            await self._beginnings.note(self._offsets, self._subscriptions)
+            await self._beginnings.record_end_offsets(self._offsets, self._subscriptions)
         except BaseException:
             await self.close()
             raise
 
     async def close(self) -> None:
-        """Disconnects. What is out and not acknowledged comes again. Twice does nothing."""
+        """Disconnect. Further calls do nothing.
+
+        Unacknowledged messages are redelivered when their leases expire.
+        """
         self._closed = True
         questions = list(self._questions.values())
         for question in questions:
@@ -165,11 +173,15 @@ class AsyncSimpleConsumer(AsyncLifetime):
     # --- subscriptions --------------------------------------------------------------------------
 
     async def subscribe(self, topic: str, expression: str | Sql = "*") -> None:
-        """Receives from this topic, too, or from now on with another expression.
+        """Subscribe to another topic, or replace the filter of a subscribed topic.
+
+        Args:
+            topic: The topic to receive from.
+            expression: The filter: `*`, tags joined by `||`, or an `Sql` object.
 
         Raises:
-            ConfigError, InvalidParameterError: The topic or expression makes no sense.
-            BrokerResponseError: A broker refuses the condition in SQL.
+            ConfigError, InvalidParameterError: The topic name or the filter is invalid.
+            BrokerResponseError: A broker rejects the SQL filter.
         """
         subscription = subscribe(topic, expression, self._clock.wall_ms())
         await self._look_for(subscription)
@@ -179,7 +191,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         await self._tell()
 
     async def unsubscribe(self, topic: str) -> None:
-        """Receives from this topic no more; what is out can still be acknowledged."""
+        """Stop receiving from a topic. Messages already received can still be acknowledged."""
         self._subscriptions.pop(topic, None)
         await self._tell()
 
@@ -188,27 +200,30 @@ class AsyncSimpleConsumer(AsyncLifetime):
     async def receive(
         self, max_messages: int = 16, *, invisible_s: float = 30.0, wait_s: float = 20.0
     ) -> list[ReceivedMessage]:
-        """Returns messages that nobody else of the group gets meanwhile.
+        """Wait for messages and lease them for `invisible_s` seconds.
 
         Args:
-            max_messages: At most so many, 1 to 32 (`receive_max`); usually of one topic and broker
-                group.
-            invisible_s: For how long they are out. `change_invisible_duration` prolongs it.
-            wait_s: How long to wait if there are none; 0 does not wait.
+            max_messages: The maximum number of messages, from 1 to `config.receive_max` (32 by
+                default). The messages of one call usually come from one topic and broker group.
+            invisible_s: The lease duration, at most 3 days. `change_invisible_duration` extends it.
+            wait_s: How long to wait for a message; 0 does not wait.
 
         Returns:
-            Messages, those of a queue in its order; none if the time is over, or the consumer is
-            closed meanwhile. `reconsume_times` counts earlier deliveries.
+            The messages, in queue order for each queue. Their `reconsume_times` counts earlier
+            deliveries. The list is empty on timeout, or if the consumer is closed during the call.
 
         Raises:
             InvalidParameterError: (definite) An argument is out of range.
-            RouteNotFoundError: (definite) No broker has any of the topics.
-            BrokerResponseError: A broker refused.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No broker group answered
-                in time. Messages may be out; they come again.
+            RouteNotFoundError: (definite) None of the subscribed topics exists.
+            BrokerResponseError: A broker rejected the request.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No broker group responded
+                in
+                time. Any messages that were leased are redelivered when their leases expire.
         """
         if not 1 <= max_messages <= self.config.receive_max:
-            raise InvalidParameterError(f"max_messages must lie in 1..{self.config.receive_max}")
+            raise InvalidParameterError(
+                f"invalid max_messages {max_messages}: expected 1 to {self.config.receive_max}"
+            )
         _check(invisible_s, wait_s)
         self._session.check_open()
         try:
@@ -219,17 +234,18 @@ class AsyncSimpleConsumer(AsyncLifetime):
             raise
 
     async def wait_messages(self, wait_s: float = 20.0) -> bool:
-        """Waits until there is something to receive, but takes nothing.
+        """Wait up to `wait_s` seconds until messages are available, without leasing any.
 
-        For those who know only then how much they can take.
+        This lets the caller decide how many messages to receive at the moment they arrive.
 
         Returns:
-            Whether there was something; others of the group may be quicker. Also `False` if the
-            time is over, or a broker did not answer.
+            `True` if messages were available, although another member may receive them first.
+            `False`
+            on timeout, or if a broker did not respond.
 
         Raises:
-            RouteNotFoundError: (definite) No broker has any of the topics.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver answers.
+            RouteNotFoundError: (definite) None of the subscribed topics exists.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responds.
         """
         _check(1.0, wait_s)
         self._session.check_open()
@@ -245,12 +261,12 @@ class AsyncSimpleConsumer(AsyncLifetime):
     ) -> list[ReceivedMessage]:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
-        # Even a receive that shall not wait gets the time that asking takes.
-        give_up = loop.time() + max(wait_s, self.config.session.operation_timeout_s)
+        # Even a non-blocking receive needs time for the request and its retries.
+        retry_deadline = loop.time() + max(wait_s, self.config.session.operation_timeout_s)
         failures = 0
         hint: Source | None = None
         while True:
-            found, error = await self._pop_once(max_messages, invisible_s, hint, give_up)
+            found, error = await self._pop_once(max_messages, invisible_s, hint, retry_deadline)
             if found and self._hooks:
                 found = self._apply_hooks(found)
             if found:
@@ -263,67 +279,78 @@ class AsyncSimpleConsumer(AsyncLifetime):
                 hint = await self._wait(left)
                 continue
             failures += 1
-            limit = deadline if isinstance(error, RouteNotFoundError) else give_up
+            limit = deadline if isinstance(error, RouteNotFoundError) else retry_deadline
             if is_lasting(error) or loop.time() >= limit:
                 raise error
             await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
 
     async def ack(self, message: ReceivedMessage) -> None:
-        """Says that a message is processed: it does not come again. Repeating it is harmless.
+        """Acknowledge a message, so that it is not redelivered. Repeating the call is harmless.
 
         Raises:
-            ReceiptHandleError: (definite) Too late: the message is given out again. Or its time
-                was changed by another call, with another handle.
+            ReceiptHandleError: (definite) The receipt handle is stale: the message has been
+                redelivered, or its lease was changed through another copy of the message.
             InvalidParameterError: (definite) The message was not received by a simple consumer.
-            BrokerResponseError: The broker refused.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: Not, or not certainly,
-                acknowledged; trying again is harmless.
+            BrokerResponseError: The broker rejected the request.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: The acknowledgement failed
+                or
+                has an unknown outcome. It is safe to retry.
 
         Durability:
-            On return the acknowledgement is committed by a majority.
+            On return, a majority of replicas has the acknowledgement.
         """
         await self._popper.ack(message)
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], *, patience_s: float = 0.0
     ) -> list[DLedgerError | None]:
-        """Says that messages are processed, with one request for all if it can be.
+        """Acknowledge several messages in as few requests as possible.
 
         Args:
-            messages: As they were received.
-            patience_s: For how long a broker may keep them, at most 0.2: what comes meanwhile
-                shares their entry in the log, which spares the replicas most of the work.
+            messages: Messages returned by `receive`.
+            patience_s: How long the broker may delay the acknowledgements, at most 0.2 seconds.
+                Acknowledgements that arrive in that time share one log entry, which reduces the
+                load
+                on the replicas.
 
         Returns:
-            For each message the error that `ack` would raise, or None: it is acknowledged.
+            For each message, `None` if it was acknowledged, or the error that `ack` would raise.
 
         Raises:
-            InvalidParameterError: (definite) One was not received by a simple consumer. Nothing is
-                acknowledged.
+            InvalidParameterError: (definite) A message was not received by a simple consumer.
+                Nothing
+                is acknowledged.
         """
         return await self._popper.ack_all(messages, patience_s)
 
     async def change_invisible_duration(self, message: ReceivedMessage, seconds: float) -> None:
-        """Sets for how long, from now on, a message is out; 0 gives it back at once.
+        """Make a message's lease expire `seconds` from now; 0 releases it immediately.
 
-        The message object gets its new receipt handle; copies of it made before are stale.
+        The limit is 3 days. The message object gets a new receipt handle, so earlier copies of the
+        object become stale.
 
-        Raises: as `ack`. After an error of unknown outcome the handle may be stale.
+        The errors are those of `ack`. After an error with an unknown outcome, the handle may be
+        stale.
         """
         if not 0 <= seconds <= INVISIBLE_MAX_S:
-            raise InvalidParameterError(f"seconds must lie in 0..{INVISIBLE_MAX_S}")
+            raise InvalidParameterError(
+                f"invalid seconds {seconds}: expected 0 to {INVISIBLE_MAX_S}"
+            )
         await self._popper.change(message, round(seconds * 1000))
 
     async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
-        """Gives a message up: it does not come again, but is among the group's dead letters.
+        """Move a message to the group's dead-letter queue and acknowledge it.
 
         Args:
-            message: As it was received.
-            reason: For those who look at the dead letter.
+            message: A message returned by `receive`.
+            reason: A description of the failure, stored with the dead letter.
 
         Raises:
-            ConnectionLostError: It is not, or not certainly, among them, and comes again.
-            Otherwise as `ack`; then it is among them, and comes again all the same.
+            ConnectionLostError: Storing the dead letter failed or has an unknown outcome. The
+                message
+                is redelivered.
+            DLedgerError: The dead letter was stored, but the acknowledgement failed; see `ack`. The
+                message may also be redelivered.
         """
         broker_name = self._popper.broker_of(message)
         redelivery = BrokerRedelivery(
@@ -334,17 +361,17 @@ class AsyncSimpleConsumer(AsyncLifetime):
         )
         rejection = Rejection(dead_letter=True, reason=reason)
         if not await redelivery.send_back(message, broker_name, rejection):
-            raise ConnectionLostError(f"{broker_name} has not taken the dead letter")
+            raise ConnectionLostError(f"{broker_name} did not confirm the dead letter")
         await self._popper.ack(message)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------
 
     async def _pop_once(
-        self, count: int, invisible_s: float, hint: Source | None, give_up: float
+        self, count: int, invisible_s: float, hint: Source | None, retry_deadline: float
     ) -> tuple[list[ReceivedMessage], DLedgerError | None]:
-        """Asks every place once, until one has something.
+        """Pop from each source in turn until one returns messages.
 
-        An error only if none answered, or if there was nothing and one place is forbidden.
+        Without messages, return an error if a source denied permission or if no source responded.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -361,7 +388,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
             subscription = self._subscription(source)
             if subscription is None:
                 continue
-            limit_s = min(self.config.leader_wait_s, give_up - loop.time())
+            limit_s = min(self.config.leader_wait_s, retry_deadline - loop.time())
             try:
                 if source.topic != self._retry.topic:
                     queues = self._queues(source)
@@ -376,7 +403,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
                     timeout_s=limit_s,
                 )
             except DLedgerError as error:
-                logger.debug("not popped source=%s error=%s", source, error)
+                logger.debug("pop failed source=%s error=%s", source, error)
                 self._session.refusals.note(error)
                 last = error
                 if isinstance(error, PermissionDeniedError):
@@ -389,7 +416,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         return [], forbidden or (None if answered else last)
 
     def _apply_hooks(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
-        """Returns the messages that pass the hooks; the others stay unacknowledged."""
+        """Return the messages that pass the hooks; the others stay unacknowledged."""
         passed = []
         client_id = self._session.client_id
         for message, error in run_receive_hooks(self._hooks, messages, self.group, client_id):
@@ -400,7 +427,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         return passed
 
     def _is_wanted(self, message: ReceivedMessage, subscription: Subscription) -> bool:
-        """Tests the tag itself; one that only has the same hash does not come again."""
+        """Return whether the tag matches; acknowledge a message that matched only by hash."""
         if subscription.matches(message.tags):
             return True
         task = start_task(self._skip(message))
@@ -411,10 +438,12 @@ class AsyncSimpleConsumer(AsyncLifetime):
         try:
             await self._popper.ack(message)
         except DLedgerError as error:
-            logger.debug("not skipped id=%s error=%s", message.message_id, error)
+            logger.debug(
+                "cannot acknowledge a filtered message id=%s error=%s", message.message_id, error
+            )
 
     async def _wait(self, left_s: float) -> Source | None:
-        """Waits until some place has something, or the time is over; returns that place."""
+        """Long-poll all sources and return one that has messages, or `None`."""
         wait_s = min(left_s, self.config.poll_s)
         for source in await self._sources():
             subscription = self._subscription(source)
@@ -423,7 +452,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
                     self._popper.wait(source, subscription, wait_s), f"wait {source}"
                 )
         questions = dict(self._questions)
-        if not questions:  # nothing is subscribed to
+        if not questions:  # no subscriptions
             await asyncio.sleep(wait_s)
             return None
         done, _ = await asyncio.wait(
@@ -440,11 +469,11 @@ class AsyncSimpleConsumer(AsyncLifetime):
             elif question.result():
                 hint = source
         if has_failed and hint is None:
-            await asyncio.sleep(min(left_s, 0.05))  # then the next pop looks for the leader
+            await asyncio.sleep(min(left_s, 0.05))  # the next pop finds the leader
         return hint
 
     async def _sources(self) -> list[Source]:
-        """Returns where to ask, beginning with another place each time."""
+        """Return the sources to pop from, rotated round robin."""
         sources: list[Source] = []
         missing: RouteNotFoundError | None = None
         for topic in self._subscriptions:
@@ -456,7 +485,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
             raise missing
         self._turn += 1
         at = self._turn % max(1, len(sources))
-        # What failed in other consumers of the group waits in its retry topic.
+        # Messages that failed in the group's push consumers wait in the retry topic.
         return sources[at:] + sources[:at] + await self._retry_places()
 
     async def _places(self, topic: str) -> list[Source]:
@@ -471,7 +500,7 @@ class AsyncSimpleConsumer(AsyncLifetime):
         return [queue for queue in queues if queue.broker_name == source.broker_name]
 
     async def _retry_places(self) -> list[Source]:
-        """Returns where the retry topic is; it comes into being with the group, or never."""
+        """Return the sources of the retry topic, which may not exist."""
         topic = self._retry.topic
         now = asyncio.get_running_loop().time()
         if self._session.routes.route(topic) is None:
@@ -509,6 +538,8 @@ class AsyncSimpleConsumer(AsyncLifetime):
 
 def _check(invisible_s: float, wait_s: float) -> None:
     if not 0 < invisible_s <= INVISIBLE_MAX_S:
-        raise InvalidParameterError(f"invisible_s must lie in 0..{INVISIBLE_MAX_S}, above 0")
+        raise InvalidParameterError(
+            f"invalid invisible_s {invisible_s}: expected more than 0, up to {INVISIBLE_MAX_S}"
+        )
     if not 0 <= wait_s < 1 << 31:
         raise InvalidParameterError("wait_s must not be negative")

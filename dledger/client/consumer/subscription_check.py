@@ -1,4 +1,4 @@
-"""Asks the brokers of a topic whether they can serve a subscription, before anything is read."""
+"""Validation of a consumer's subscriptions with the brokers (CHECK_CLIENT_CONFIG)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _UNWELCOME = (NotAdmittedError, NotPermittedError)
 
 
 def wire(subscription: Subscription) -> SubscriptionData:
-    """Returns a subscription as heartbeats and checks carry it."""
+    """Convert a subscription to the form used in heartbeats and checks."""
     return SubscriptionData(
         topic=subscription.topic,
         expression=subscription.expression,
@@ -39,10 +39,10 @@ def wire(subscription: Subscription) -> SubscriptionData:
 
 
 async def look_for(session: ClientSession, topic: str) -> None:
-    """Asks for a topic's route, which a consumer can do without at first.
+    """Fetch a topic's route, tolerating a missing topic or unreachable nameservers.
 
     Raises:
-        NotAdmittedError, NotPermittedError: The nameservers know the client, and refuse it.
+        NotAdmittedError, NotPermittedError: The nameservers deny the client access.
     """
     try:
         await session.route(topic)
@@ -57,10 +57,11 @@ async def look_for(session: ClientSession, topic: str) -> None:
 async def check_subscription(
     session: ClientSession, group: str, subscription: Subscription
 ) -> None:
-    """Raises if a broker refuses a condition in SQL; brokers that do not answer refuse nothing.
+    """Validate an SQL filter with each broker group, skipping unreachable ones.
 
     Raises:
-        BrokerResponseError: 23: the condition makes no sense; 1: the broker has no SQL filters.
+        BrokerResponseError: SUBSCRIPTION_PARSE_FAILED if the filter is invalid, or SYSTEM_ERROR if
+            the broker does not support SQL filters.
     """
     route = session.routes.route(subscription.topic)
     if subscription.expression_type != SQL or route is None:
@@ -71,20 +72,20 @@ async def check_subscription(
         except BrokerResponseError:
             raise
         except DLedgerError as error:
-            logger.info("subscription not checked broker=%s error=%s", name, error)
+            logger.info("cannot validate the subscription broker=%s error=%s", name, error)
 
 
 async def check_agreement(
     session: ClientSession, group: str, subscriptions: Iterable[Subscription]
 ) -> None:
-    """Raises if earlier members of the group filter a topic in another way, or it may not join.
+    """Check that existing members use the same filters and that this client may consume.
 
-    To be asked by a member, so that of two that come together one is told. Brokers that do not
-    answer, and those of Apache, refuse nothing.
+    Call this after joining, so that one of two members that join at the same time gets the error.
+    The check passes if the broker is unreachable or is Apache RocketMQ.
 
     Raises:
-        BrokerResponseError: Somebody does; the text says who and what.
-        NotAdmittedError, NotPermittedError: As `check_welcome`.
+        BrokerResponseError: Another member uses a different filter; the remark names both.
+        NotAdmittedError, NotPermittedError: See `check_access`.
     """
     for subscription in subscriptions:
         error = await _objection(session, group, subscription)
@@ -96,11 +97,11 @@ async def check_agreement(
 async def check_welcome(
     session: ClientSession, group: str, subscriptions: Iterable[Subscription]
 ) -> None:
-    """Raises if a broker does not let this client consume.
+    """Check that the brokers allow this client to consume.
 
     Raises:
-        NotAdmittedError: It does not know the user, or the secret is wrong.
-        NotPermittedError: The user lacks a right.
+        NotAdmittedError: The user is unknown or the secret is wrong.
+        NotPermittedError: The user lacks a permission.
     """
     for subscription in subscriptions:
         error = await _objection(session, group, subscription)
@@ -111,14 +112,14 @@ async def check_welcome(
 async def _objection(
     session: ClientSession, group: str, subscription: Subscription
 ) -> DLedgerError | None:
-    """Returns what the first leader that is known has against a subscription."""
+    """Check a subscription with the first known leader and return its error, if any."""
     route = session.routes.route(subscription.topic)
     for name in sorted(route.groups if route else ()):
         if session.has_leader(name):
             try:
                 await _ask(session, group, subscription, name)
             except DLedgerError as error:
-                logger.info("subscription refused or not checked broker=%s error=%s", name, error)
+                logger.info("subscription check failed broker=%s error=%s", name, error)
                 return error
             return None
     return None

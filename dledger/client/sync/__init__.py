@@ -1,1 +1,1 @@
-"""The clients for programs without asyncio: each passes calls on to the one of asyncio."""
+"""Blocking clients, each of which runs an asyncio client on a background thread."""

@@ -1,4 +1,4 @@
-"""The synchronous front of the admin client. See `sync`."""
+"""The blocking admin client."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from dledger.client.sync.wrappers import arguments_of, blocking
 
 
 class Admin(SyncFront[AsyncAdmin]):
-    """Administers a cluster from a program without an event loop. See `AsyncAdmin`."""
+    """A blocking client that administers a cluster. See `AsyncAdmin`.
+
+    Use it as `with Admin(...) as admin`, or call `start` and `close`.
+    """
 
     @arguments_of(AsyncAdmin)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -22,7 +25,7 @@ class Admin(SyncFront[AsyncAdmin]):
 
     @property
     def config(self) -> AdminConfig:
-        """How it works."""
+        """The client's configuration."""
         return self._inner.config
 
     create_topic = blocking(AsyncAdmin.create_topic)
@@ -48,19 +51,22 @@ class Admin(SyncFront[AsyncAdmin]):
     clone_offsets = blocking(AsyncAdmin.clone_offsets)
 
     def dead_letters(self) -> SyncDeadLetters:
-        """Returns access to the dead letters of consumer groups."""
+        """Return the interface to the dead-letter queues of consumer groups."""
         return SyncDeadLetters(self._loop, self._inner.dead_letters())
 
     def users(self) -> SyncUsers:
-        """Returns what manages the cluster's users and their rules."""
+        """Return the interface to the cluster's users and their access rules."""
         return SyncUsers(self._loop, self._inner.users())
 
     def set_order(self, topic: str, queues: Mapping[str, int]) -> None:
-        """Makes a topic an order topic. See `Topology.set_order`."""
+        """Make a topic an order topic, with a fixed queue count per broker group.
+
+        See `Topology.set_order`.
+        """
         self._loop.run(self._inner.topology().set_order(topic, queues))
 
     def order(self, topic: str) -> dict[str, int]:
-        """Returns an order topic's queues by broker group; empty for other topics."""
+        """Return an order topic's queue counts by broker group; empty for other topics."""
         return self._loop.run(self._inner.topology().order(topic))
 
     consumer_connections = blocking(AsyncAdmin.consumer_connections)
@@ -75,7 +81,7 @@ class Admin(SyncFront[AsyncAdmin]):
 
 
 class SyncDeadLetters:
-    """Reads and replays dead letters. Made by `Admin.dead_letters`; see `DeadLetters`."""
+    """The blocking form of `DeadLetters`, returned by `Admin.dead_letters`."""
 
     def __init__(self, loop: BackgroundLoop, inner: DeadLetters) -> None:
         self._loop = loop
@@ -84,7 +90,7 @@ class SyncDeadLetters:
     queues = blocking(DeadLetters.queues)
 
     def read(self, queue: DeadLetterQueue, start: int = 0) -> Iterator[DeadLetter]:
-        """Yields the dead letters of a queue from an offset up to the end as it was."""
+        """Yield the dead letters of a queue from `start` up to `queue.offset_max`."""
         letters = self._inner.read(queue, start)
 
         async def following() -> DeadLetter | None:
@@ -98,7 +104,7 @@ class SyncDeadLetters:
 
 
 class SyncUsers:
-    """Manages users and their rules. Made by `Admin.users`; see `Users`."""
+    """The blocking form of `Users`, returned by `Admin.users`."""
 
     def __init__(self, loop: BackgroundLoop, inner: Users) -> None:
         self._loop = loop

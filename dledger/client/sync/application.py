@@ -1,4 +1,4 @@
-"""The synchronous application runner. See `dledger.client.application`."""
+"""The blocking application runner. See `dledger.client.application`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,14 @@ C = TypeVar("C", bound=Lifetime)
 
 
 class Application:
-    """Consumers with their handlers, and the clients that these use. Runs once.
+    """A set of consumers, handlers and other clients that start and shut down together.
 
-    app = Application()
-    producer = app.use(Producer("shop"))
-    app.consume(PushConsumer("billing", subscriptions={"orders": "*"}), bill, concurrency=4)
-    app.run()  # until SIGTERM or Ctrl-C
+    An application can be run only once. For example:
+
+        app = Application()
+        producer = app.use(Producer("shop"))
+        app.consume(PushConsumer("billing", subscriptions={"orders": "*"}), bill, concurrency=4)
+        app.run()  # until SIGTERM or Ctrl-C
     """
 
     def __init__(self) -> None:
@@ -36,7 +38,7 @@ class Application:
         self._consumers: list[PushConsumer] = []
         self._works: list[Callable[[], object]] = []
         self._errors: list[BaseException] = []
-        self._left: deque[None] = deque()  # consumers at work
+        self._left: deque[None] = deque()  # one item per running consumer
         self._gates: deque[Gate] = deque()
         self._is_stopping = False
 
@@ -44,14 +46,14 @@ class Application:
         return f"<Application {self._consumers} {self._used}>"
 
     def use(self, client: C) -> C:
-        """Returns the client, which `run` starts before all consumers and closes after them."""
+        """Register and return a client, which starts before the consumers and closes after them."""
         self._used.append(client)
         return client
 
     def consume(self, consumer: PushConsumer, handler: Handler, *, concurrency: int = 1) -> None:
-        """Has a consumer, not started yet, hand its messages to a handler, in threads.
+        """Register a consumer that has not been started, with a handler to run in threads.
 
-        Arguments and errors as `PushConsumer.run`.
+        See `PushConsumer.run` for the arguments and errors.
         """
         check_handler(handler, "the handler", awaits=False)
         self._consumers.append(consumer)
@@ -66,9 +68,9 @@ class Application:
         wait_s: float = 1.0,
         concurrency: int = 1,
     ) -> None:
-        """Has a consumer hand over lists of messages; see `PushConsumer.run_batches`."""
+        """Register a consumer with a handler of message lists. See `PushConsumer.run_batches`."""
         check_handler(handler, "the handler", awaits=False)
-        consumer.batches(count_max, wait_s)  # which checks them
+        consumer.batches(count_max, wait_s)  # validates the arguments
         self._consumers.append(consumer)
         self._works.append(
             lambda: consumer.run_batches(
@@ -77,15 +79,20 @@ class Application:
         )
 
     def stop(self) -> None:
-        """Has `run` end as after SIGTERM. Any thread, a handler, or that of a signal."""
+        """Shut the application down, as SIGTERM does.
+
+        Safe to call from any thread, a message handler or a signal handler.
+        """
         self._is_stopping = True
         with contextlib.suppress(IndexError):
             self._gates.pop().open()
 
     def run(self) -> None:
-        """Starts everything and runs it until SIGTERM, Ctrl-C, `stop`, or the end of all handlers.
+        """Start all clients and consumers, block until shutdown, then close them.
 
-        As `AsyncApplication.run`. Signals are heard in the main thread only.
+        Shutdown begins on SIGTERM, Ctrl-C or `stop`, when all consumers have stopped, or when one
+        raises. The first error is re-raised after closing. Signals are handled only if this runs in
+        the main thread. See also `AsyncApplication.run`.
         """
         gate = Gate()
         self._gates.append(gate)
@@ -117,7 +124,7 @@ class Application:
             self.stop()
 
     def _end_consumers(self, threads: list[threading.Thread]) -> None:
-        """Closes all at the same time: each has handlers that take their time."""
+        """Close the consumers in parallel, since each waits for its own handlers."""
 
         def close(consumer: PushConsumer) -> None:
             try:
@@ -135,14 +142,14 @@ class Application:
 
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:
-        def told(number: int, _frame: FrameType | None) -> None:
+        def on_signal(number: int, _frame: FrameType | None) -> None:
             if number == signal.SIGINT and self._is_stopping:
                 raise KeyboardInterrupt
             self.stop()
 
         try:
-            before = {number: signal.signal(number, told) for number in SIGNALS}
-        except ValueError:  # not the main thread, which `threading` cannot tell under eventlet
+            before = {number: signal.signal(number, on_signal) for number in SIGNALS}
+        except ValueError:  # not the main thread; `threading` cannot tell under eventlet
             before = {}
         try:
             yield

@@ -1,4 +1,4 @@
-"""One thread that runs an event loop, for programs that have none."""
+"""An event loop on a background thread, and the base class of the blocking clients."""
 
 from __future__ import annotations
 
@@ -19,17 +19,20 @@ from dledger.runtime.daemon_thread import DaemonThread, is_green
 from dledger.runtime.lifecycle import HERE, Lifetime
 
 T = TypeVar("T")
-Start = Callable[[], asyncio.Future[T]]  # begins some work on the loop
+Start = Callable[[], asyncio.Future[T]]  # starts an operation on the loop
 _ENDING_S = 5.0
 
 
 class _Call:
-    """Work that a thread waits for while the loop does it."""
+    """An operation that runs on the event loop while another thread waits for it.
+
+    Args:
+        drop: Called if the operation never starts.
+    """
 
     __slots__ = ("_drop", "_gate", "_is_told", "_start", "task")
 
     def __init__(self, start: Start[Any], drop: Callable[[], object] | None = None) -> None:
-        """Does nothing yet; `drop` is called if the work never begins."""
         self._start = start
         self._drop = drop
         self.task: asyncio.Future[Any] | None = None
@@ -37,26 +40,26 @@ class _Call:
         self._is_told = False
 
     def begin(self) -> None:
-        """Begins the work. Loop only."""
+        """Start the operation. Call on the event loop."""
         if self._is_told:
             return
         try:
             self.task = self._start()
-        except Exception as error:  # a wrong type, say; the caller is in another thread
+        except Exception as error:  # such as a TypeError; pass it to the calling thread
             self.task = asyncio.get_running_loop().create_future()
             self.task.set_exception(error)
         self.task.add_done_callback(self.end)
 
     def end(self, task: asyncio.Future[Any] | None = None) -> None:
-        """Lets the thread go on. Loop only."""
+        """Wake the waiting thread. Call on the event loop."""
         if task is not None and not task.cancelled():
-            task.exception()  # seen, also if the thread has gone
+            task.exception()  # mark it as retrieved, even if the thread is gone
         if not self._is_told:
             self._is_told = True
             self._gate.open()
 
     def cancel(self) -> None:
-        """Ends the work: the thread does not wait any more. Loop only."""
+        """Cancel the operation after its thread stopped waiting. Call on the event loop."""
         if self.task is not None:
             self.task.cancel()
         elif not self._is_told:
@@ -64,66 +67,70 @@ class _Call:
             self.drop()
 
     def drop(self) -> None:
-        """Lets go of work that never began."""
+        """Clean up an operation that never started."""
         if self._drop is not None:
             self._drop()
 
     def wait(self) -> None:
-        """Waits for the end of the work."""
+        """Block until the operation ends."""
         self._gate.wait()
 
     def result(self) -> Any:
-        """Returns what the work returned, or raises what it raised."""
+        """Return the operation's result or raise its exception."""
         task = self.task
         if task is None or not task.done() or task.cancelled():
-            raise ClientClosedError("the client was closed meanwhile", definite=task is None)
+            raise ClientClosedError("the client was closed during the call", definite=task is None)
         try:
             return task.result()
         finally:
-            del task, self  # an exception that holds what holds it would live for long
+            del task, self  # avoid a reference cycle through the traceback
 
 
 class BackgroundLoop:
-    """Runs coroutines for other threads. Started and stopped once."""
+    """An event loop that runs coroutines for other threads. It cannot be restarted.
+
+    Args:
+        name: The name of the thread.
+        make: The loop factory. Defaults to uvloop if it is installed.
+    """
 
     def __init__(
         self, name: str, make: Callable[[], asyncio.AbstractEventLoop] | None = None
     ) -> None:
-        """Starts nothing; `make` returns the loop, the quickest there is by default."""
         self._name = name
         self._make = make or _new_loop
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: DaemonThread | None = None
-        self._lock = threading.RLock()  # a signal's handler may close what is being started
+        self._lock = threading.RLock()  # reentrant: a signal handler may close during start
         self._calls: dict[_Call, None] = {}
         self._absence = "the client is closed or was not started"
 
     @property
     def is_running(self) -> bool:
-        """Whether coroutines can be run."""
+        """Whether the loop accepts work."""
         return self._loop is not None
 
     @property
     def is_here(self) -> bool:
-        """Whether this is its own thread."""
+        """Whether the caller is on the loop's thread."""
         return self._thread is not None and self._thread.is_here
 
     def check_running(self) -> None:
-        """Raises `ClientClosedError`, which says why, unless coroutines can be run."""
+        """Raise `ClientClosedError` with the reason if the loop is not running."""
         if self._loop is None:
             raise ClientClosedError(self._absence)
 
     def check_elsewhere(self) -> None:
-        """Refuses to wait on its own thread, where that would never end.
+        """Raise if the caller is on the loop's thread, where blocking would deadlock.
 
         Raises:
-            LocalProtocolError: (definite) This is that thread: a logging handler runs there, say.
+            LocalProtocolError: (definite) The caller, such as a logging handler, is on that thread.
         """
         if self.is_here:
             raise LocalProtocolError("a synchronous client was called on its own loop's thread")
 
     def start(self) -> None:
-        """Starts the thread. A second call does nothing."""
+        """Start the thread. Further calls do nothing."""
         with self._lock:
             if self._thread is not None:
                 return
@@ -134,7 +141,7 @@ class BackgroundLoop:
             ready.wait()
 
     def stop(self) -> None:
-        """Ends the thread after what it is doing now. A second call does nothing."""
+        """Stop the loop after its current iteration and join it. Further calls do nothing."""
         with self._lock:
             loop, self._loop = self._loop, None
             if loop is None or self._thread is None:
@@ -144,7 +151,7 @@ class BackgroundLoop:
                 self._thread.join()
 
     def stop_after(self, work: Coroutine[Any, Any, object]) -> None:
-        """Ends the thread once some work is done. On that thread itself, which cannot wait."""
+        """Stop the loop after `work` completes, without blocking. Call on the loop's thread."""
         loop, self._loop = self._loop, None
         if loop is None:
             work.close()
@@ -153,22 +160,22 @@ class BackgroundLoop:
             last.add_done_callback(lambda _: loop.stop())
 
     def abandon(self) -> None:
-        """Takes no more work and waits for nothing: its thread is gone, or about to go."""
+        """Reject further work without joining the thread, which is gone or about to end."""
         self._loop = None
 
     def forked(self) -> None:
-        """Notes, in a child that was forked, that the thread has stayed with the parent."""
+        """Mark the loop as unusable in a forked child, which does not inherit the thread."""
         self._lock = threading.RLock()  # another thread may have held it
         if self._loop is not None:
             self._absence = f"the client is not usable here: {forks.LEFT_BEHIND}"
             self.abandon()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs a coroutine on the loop and returns its result. Any thread but the loop's own.
+        """Run a coroutine on the loop and return its result. Call from any other thread.
 
         Raises:
-            ClientClosedError: (definite) Not running.
-            LocalProtocolError: (definite) Called on the loop itself, where waiting would never end.
+            ClientClosedError: (definite) The loop is not running.
+            LocalProtocolError: (definite) The caller is on the loop's thread and would deadlock.
         """
         loop = self._loop
         if loop is None:
@@ -182,21 +189,19 @@ class BackgroundLoop:
         try:
             result: T = self._wait(loop, _Call(lambda: loop.create_task(work), work.close))
         except KeyboardInterrupt as interrupt:
-            raise interrupt.with_traceback(None) from None  # nobody wants to see where we waited
+            raise interrupt.with_traceback(None) from None  # hide the frames of the wait
         return result
 
     def run_future(self, start: Start[T], flush: Callable[[], object]) -> T:
-        """Calls a function on the loop, and returns the result of the future that it returns.
+        """Call `start` on the loop and return the result of the future that it returns.
 
-        That takes fewer turns of the loop than a coroutine does.
+        This takes fewer loop iterations than `run`, and raises the same errors.
 
         Args:
-            start: Begins some work.
-            flush: Is called then, unless work of other threads is about to begin as well: so what
-                several threads begin at the same time leaves together, and what one does at once.
-
-        Raises:
-            As `run`.
+            start: Starts the operation.
+            flush: Called after `start`, unless another thread's operation is about to start. Sends
+                from
+                several threads are thus batched, while a single thread's send leaves immediately.
         """
         loop = self._loop
         if loop is None:
@@ -214,7 +219,7 @@ class BackgroundLoop:
         call: _Call,
         flush: Callable[[], object] | None = None,
     ) -> Any:
-        """Has some work begun and waits for its end."""
+        """Schedule `call` on the loop and block until it ends."""
         self._calls[call] = None
         try:
             loop.call_soon_threadsafe(self._begin, call, flush)
@@ -238,17 +243,17 @@ class BackgroundLoop:
 
     @staticmethod
     def _give_up(loop: asyncio.AbstractEventLoop, call: _Call) -> None:
-        """Ends work that nobody waits for any more."""
+        """Cancel a call whose thread has stopped waiting."""
         try:
             loop.call_soon_threadsafe(call.cancel)
         except RuntimeError:  # the loop has been closed
             call.drop()
 
     def call_soon(self, callback: Callable[..., object], *args: object) -> None:
-        """Has a function called on the loop.
+        """Schedule a callback on the loop. Thread-safe.
 
         Raises:
-            ClientClosedError: (definite) Not running.
+            ClientClosedError: (definite) The loop is not running.
         """
         loop = self._loop
         if loop is None:
@@ -263,15 +268,15 @@ class BackgroundLoop:
         try:
             loop.run_forever()
         finally:
-            loop.run_until_complete(loop.shutdown_asyncgens())  # a client that is not closed yet
+            loop.run_until_complete(loop.shutdown_asyncgens())  # lets an unclosed client clean up
             _end_tasks(loop)
             loop.close()
-            for call in list(self._calls):  # came too late to be begun
+            for call in list(self._calls):  # scheduled too late to start
                 call.end()
 
 
 def _end_tasks(loop: asyncio.AbstractEventLoop) -> None:
-    """Cancels what is left; tasks that are cancelled already may first bring things in order."""
+    """Cancel the remaining tasks, after giving already cancelled ones time to clean up."""
     tasks = asyncio.all_tasks(loop)
     ending = {task for task in tasks if task.cancelling()}
     if ending:
@@ -292,14 +297,14 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 
 class AsyncClient(Protocol):
-    """What every asynchronous client has."""
+    """The lifecycle methods of an asyncio client."""
 
     async def start(self) -> None:
-        """Makes the client ready."""
+        """Start the client."""
         ...
 
     async def close(self) -> None:
-        """Ends what is under way and disconnects."""
+        """Finish the operations in flight and disconnect."""
         ...
 
 
@@ -307,31 +312,31 @@ C = TypeVar("C", bound=AsyncClient)
 
 
 class SyncFront(Lifetime, Generic[C]):
-    """The life of a synchronous client: its asynchronous twin on a background loop of its own."""
+    """Base class of the blocking clients: an asyncio client on its own background loop."""
 
-    _patience_s = 3.0  # for one that is open when the interpreter ends
+    _patience_s = 3.0  # for closing at interpreter exit
 
     def __init__(self, name: str, inner: C, *, again: Callable[[], C] | None = None) -> None:
-        """Connects to nothing.
+        """Wrap an asyncio client without starting it.
 
         Args:
-            name: Of the thread.
-            inner: The twin, not started.
-            again: Makes another one, for a child that this process forks: there the client starts
-                anew when it is used. Without it, its use there is an error.
+            name: The name of the background thread.
+            inner: The asyncio client.
+            factory: Creates a new asyncio client in a forked child, where it starts on first use.
+                Without a factory, using the client in a child raises `ClientClosedError`.
         """
         self._name = name
         self._loop = BackgroundLoop(name)
         self._inner = inner
         self._again = again
-        self._locks: dict[int, threading.RLock] = {}  # by process
+        self._locks: dict[int, threading.RLock] = {}  # by process id
         self._is_closed = False
 
     @property
     def _changing(self) -> threading.RLock:
-        """Is held while it starts anew or closes; a signal's handler may close, too.
+        """The lock for restarting and closing; reentrant, since a signal handler may close.
 
-        A child makes its own when it needs it: gevent may replace locks only after the fork.
+        Each process creates its own on first use, because gevent may patch locks only after a fork.
         """
         return self._locks.setdefault(os.getpid(), threading.RLock())
 
@@ -342,7 +347,10 @@ class SyncFront(Lifetime, Generic[C]):
         return f"<{type(self).__name__} {'open' if self._loop.is_running else 'closed'}>"
 
     def start(self) -> None:
-        """Makes the client ready. Needs no broker to be up yet."""
+        """Start the background thread and the client. The brokers need not be running yet.
+
+        The errors are those of the asyncio client's `start`.
+        """
         _started.add(self)
         forks.tell_in_child(self)
         self._loop.start()
@@ -353,11 +361,14 @@ class SyncFront(Lifetime, Generic[C]):
             raise
 
     def close(self) -> None:
-        """Closes the twin, see there, and ends the thread. Twice does nothing."""
-        if self._loop.is_here:  # as a finalizer, which runs on any thread
+        """Close the client and stop its background thread. Further calls do nothing.
+
+        See the asyncio client's `close` for the effect on unfinished work.
+        """
+        if self._loop.is_here:  # called by a finalizer, which can run on any thread
             self._loop.stop_after(self._inner.close())
             return
-        with self._changing:  # another thread that closes waits for the first one
+        with self._changing:  # a concurrent `close` waits for the first
             if self._is_closed:
                 return
             self._is_closed = True
@@ -370,7 +381,7 @@ class SyncFront(Lifetime, Generic[C]):
                 self._loop.stop()
 
     def forked(self) -> None:
-        """Prepares the client for its use in a child that was forked."""
+        """Reset the client in a forked child. Called automatically."""
         was_running = self._loop.is_running
         self._loop.forked()
         if was_running and self._again is not None:
@@ -378,9 +389,9 @@ class SyncFront(Lifetime, Generic[C]):
             self._loop = _Asleep(self._name, self._wake)
 
     def interpreter_ends(self) -> None:
-        """Closes what nobody has closed, but does not wait for long.
+        """Close the client at interpreter exit, with a timeout. Called automatically.
 
-        Whoever still calls then, a finalizer say, does not wait for a thread that runs no more.
+        Later calls, such as those from finalizers, fail instead of waiting for a dead thread.
         """
 
         async def close() -> None:
@@ -399,31 +410,31 @@ class SyncFront(Lifetime, Generic[C]):
                 loop = BackgroundLoop(self._name)
                 loop.start()
                 loop.run(self._inner.start())
-                self._loop = loop  # only now: other threads use it at once
+                self._loop = loop  # publish last: other threads use it immediately
             return self._loop
 
 
 class _Asleep(BackgroundLoop):
-    """Stands for the loop of a client that was started before a fork, until the child uses it."""
+    """A placeholder loop in a forked child, which restarts the client on first use."""
 
     def __init__(self, name: str, wake: Callable[[], BackgroundLoop]) -> None:
         super().__init__(name)
         self._wake = wake
 
     def start(self) -> None:
-        """Starts the client."""
+        """Start the client."""
         self._wake()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs a coroutine on the client's loop."""
+        """Start the client and run a coroutine on its loop."""
         return self._wake().run(work)
 
     def run_future(self, start: Start[T], flush: Callable[[], object]) -> T:
-        """Begins some work on the client's loop and waits for it."""
+        """Start the client and run an operation on its loop."""
         return self._wake().run_future(start, flush)
 
     def call_soon(self, callback: Callable[..., object], *args: object) -> None:
-        """Has a function called on the client's loop."""
+        """Start the client and schedule a callback on its loop."""
         self._wake().call_soon(callback, *args)
 
 

@@ -1,7 +1,8 @@
-"""An event loop in a green thread of gevent or eventlet.
+"""An asyncio event loop that runs in a gevent or eventlet green thread.
 
-Their locks, among them those of logging, lose a waiter when two threads of the system take them.
-So there a client has no such thread: its loop waits in the hub, like all others.
+The patched locks of those libraries, including the locks of `logging`, can lose a waiter when two
+OS threads use them. A client therefore starts no OS thread there. Its loop waits in the hub like
+any other green thread.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from typing import Any
 
 from dledger.runtime.daemon_thread import has_eventlet
 
-_SIGACTION_BYTES = 512  # more than `struct sigaction` has anywhere
+_SIGACTION_BYTES = 512  # larger than `struct sigaction` on any platform
 
 
 def green_loop() -> asyncio.AbstractEventLoop:
-    """Returns a loop for the green thread that asks; the others do not notice that it runs."""
+    """Return an event loop for the current green thread, hidden from other green threads."""
     _watch_switches()
     aside = _aside[import_module("greenlet").getcurrent()] = _Aside()
     aside.swap()
@@ -34,7 +35,7 @@ def green_loop() -> asyncio.AbstractEventLoop:
 
 
 class _Selector(selectors.BaseSelector):
-    """Lets other green threads run while it waits."""
+    """A selector that yields to other green threads while it waits."""
 
     def __init__(self) -> None:
         self._inner: Any
@@ -46,23 +47,23 @@ class _Selector(selectors.BaseSelector):
         self._pid = os.getpid()
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> Any:
-        """Watches a socket."""
+        """Register a file object."""
         return self._inner.register(fileobj, events, data)
 
     def unregister(self, fileobj: Any) -> Any:
-        """Watches it no more."""
+        """Unregister a file object."""
         return self._inner.unregister(fileobj)
 
     def get_map(self) -> Any:
-        """Returns what is watched."""
+        """Return the mapping of registered file objects."""
         return self._inner.get_map()
 
     def close(self) -> None:
-        """Watches nothing any more."""
+        """Close the selector."""
         self._inner.close()
 
     def select(self, timeout: float | None = None) -> Any:
-        """Waits for sockets; for ever in a child, which inherits green threads and connections."""
+        """Wait for I/O. In a forked child, block forever: the sockets belong to the parent."""
         ready = self._inner.select(timeout)
         while os.getpid() != self._pid:
             self.close()
@@ -70,13 +71,14 @@ class _Selector(selectors.BaseSelector):
         for number in (signal.SIGINT, signal.SIGTERM):
             handler = signal.getsignal(number)
             if callable(handler) and not isinstance(handler, _Elsewhere):
-                with contextlib.suppress(ValueError):  # not the main thread: no handler runs here
+                # not the main thread, so no handler runs here
+                with contextlib.suppress(ValueError):
                     _replace_handler(number, _Elsewhere(handler))
         return ready
 
 
 def _replace_handler(number: int, handler: _Elsewhere) -> None:
-    """Replaces Python's handler alone: the system may call another, such as one of gevent's."""
+    """Replace the Python signal handler but keep the OS-level one, which may be gevent's."""
     ctypes = import_module("ctypes")
     sigaction, action = ctypes.CDLL(None).sigaction, ctypes.create_string_buffer(_SIGACTION_BYTES)
     sigaction(number, None, action)
@@ -85,7 +87,7 @@ def _replace_handler(number: int, handler: _Elsewhere) -> None:
 
 
 class _Elsewhere:
-    """A signal's handler that never runs in a loop: what it raises would tear the client's work."""
+    """A signal handler that runs outside client loops, which its exceptions would corrupt."""
 
     def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
         self._handler = handler
@@ -104,7 +106,7 @@ class _Elsewhere:
 
 
 class _Aside:
-    """What asyncio keeps for each thread of the system, while it is not that of who runs."""
+    """The per-OS-thread state of asyncio, saved while its green thread is not running."""
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -112,7 +114,7 @@ class _Aside:
         self._hooks = sys.get_asyncgen_hooks()
 
     def swap(self) -> None:
-        """Exchanges it for what is in place."""
+        """Exchange the saved state with the current one."""
         loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         task = None if loop is None else asyncio.current_task(loop)
         if loop is not None and task is not None:
@@ -129,7 +131,7 @@ _aside: weakref.WeakKeyDictionary[object, _Aside] = weakref.WeakKeyDictionary()
 
 @functools.cache
 def _watch_switches() -> None:
-    """Swaps at every switch from or to a loop's green thread: a log line may cause one, too."""
+    """Swap the state at each switch to or from a loop's green thread; even logging switches."""
 
     def switched(event: str, threads: tuple[object, object]) -> None:
         for thread in threads:

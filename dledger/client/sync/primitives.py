@@ -1,9 +1,9 @@
-"""Waiting, so that neither signals nor green threads bring it to a stop.
+"""Synchronization primitives that are safe with signal handlers and green threads.
 
-Between a program's thread and the client's own nothing is shared that is locked for longer than one
-instruction. A signal's handler interrupts the program's thread anywhere and may close the client,
-which waits for the client's thread: were that to need a lock of the interrupted one, both would
-wait for ever.
+Application threads and the client's thread share no lock that is held for longer than one
+instruction. A signal handler can interrupt an application thread anywhere and close the client,
+which waits for the client's thread. If that thread needed a lock held by the interrupted one, they
+would deadlock.
 """
 
 from __future__ import annotations
@@ -21,35 +21,35 @@ T = TypeVar("T")
 
 
 class Gate:
-    """Opens once. The thread that made it waits there, and any other opens it."""
+    """An event that is set once by any thread and awaited by the thread that created it."""
 
     __slots__ = ("_bell", "_lock")
 
     def __init__(self) -> None:
-        """Is shut."""
         self._bell = _Bell() if has_gevent() else None
         self._lock = threading.Lock()
         if self._bell is None:
             self._lock.acquire()
 
     def open(self) -> None:
-        """Lets the waiting thread go on; once only."""
+        """Wake the waiting thread. Call at most once."""
         if self._bell is not None:
             self._bell.ring()
         else:
             self._lock.release()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Waits until it is open; `False` after the timeout. Once only."""
+        """Block until the event is set; return `False` on timeout. Call at most once."""
         if self._bell is not None:
             return self._bell.wait(timeout_s)
         return self._lock.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
 
 
 class _Bell:
-    """Wakes a green thread from another thread of the system.
+    """An event that wakes a gevent green thread from another OS thread.
 
-    gevent's own locks do so too, but it takes a program in which all wait for one for dead.
+    gevent's locks can do that too, but gevent reports a deadlock if every green thread waits on
+    one.
     """
 
     def __init__(self) -> None:
@@ -59,11 +59,11 @@ class _Bell:
         self._watcher.start(self._rung.set)
 
     def ring(self) -> None:
-        """Wakes it. Any thread."""
+        """Wake the waiter. Thread-safe."""
         self._watcher.send()
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Waits for that; `False` after the timeout."""
+        """Block until woken; return `False` on timeout."""
         try:
             return bool(self._rung.wait(timeout_s))
         finally:
@@ -71,25 +71,24 @@ class _Bell:
 
 
 class Line(Generic[T]):
-    """A queue for threads of any kind, which none of the library's is. Any thread."""
+    """A thread-safe FIFO queue that, unlike `queue.Queue`, works across OS and green threads."""
 
     def __init__(self, items: Iterable[T] = ()) -> None:
-        """Holds these."""
         self._items = deque(items)
         self._gates: deque[Gate] = deque()
 
     def take(self) -> T:
-        """Takes the first item, waiting for it."""
+        """Remove and return the first item, blocking until there is one."""
         while True:
             with contextlib.suppress(IndexError):
                 return self._items.popleft()
             gate = Gate()
             self._gates.append(gate)
             try:
-                if self._items:  # it came before our gate was there to be seen
+                if self._items:  # an item arrived before this waiter was registered
                     self._wake_one()
                 gate.wait()
-            except BaseException:  # Ctrl-C: the item that was meant for us is for another
+            except BaseException:  # such as Ctrl-C: pass our wake-up on to another waiter
                 try:
                     self._gates.remove(gate)
                 except ValueError:
@@ -97,7 +96,7 @@ class Line(Generic[T]):
                 raise
 
     def put(self, item: T) -> None:
-        """Adds an item."""
+        """Append an item."""
         self._items.append(item)
         if self._gates:
             self._wake_one()
@@ -111,14 +110,13 @@ class Line(Generic[T]):
 
 
 class Room(Line[None]):
-    """Counts places: whoever takes one while there is none waits. Any thread."""
+    """A counting semaphore for OS and green threads; `take` acquires a permit."""
 
     def __init__(self, places: int) -> None:
-        """All are free."""
         super().__init__((None,) * places)
 
     def take_nowait(self) -> bool:
-        """Takes a place if one is free."""
+        """Acquire a permit if one is free; return whether it was acquired."""
         try:
             self._items.pop()
         except IndexError:
@@ -126,29 +124,29 @@ class Room(Line[None]):
         return True
 
     def give_back(self) -> None:
-        """Gives a place back."""
+        """Release a permit."""
         self.put(None)
 
 
 class Busy:
-    """Knows which threads are at work, and waits until none is. Any thread."""
+    """A thread-safe count of running operations that can be waited on to reach zero."""
 
     def __init__(self) -> None:
         self._at_work: dict[object, None] = {}
         self._gates: list[Gate] = []
 
     def __len__(self) -> int:
-        """Returns how many are at work."""
+        """Return the number of running operations."""
         return len(self._at_work)
 
     def begin(self) -> object:
-        """Notes that work begins; returns what `end` wants."""
+        """Record the start of an operation and return a token for `end`."""
         work = object()
         self._at_work[work] = None
         return work
 
     def end(self, work: object) -> None:
-        """Notes that some work has ended."""
+        """Record the end of an operation."""
         del self._at_work[work]
         while not self._at_work and self._gates:
             try:
@@ -158,10 +156,10 @@ class Busy:
             gate.open()
 
     def wait_idle(self, timeout_s: float) -> None:
-        """Waits until nobody is at work, at most so long."""
+        """Block until no operation is running, or until the timeout."""
         gate = Gate()
         self._gates.append(gate)
         if self._at_work:
             gate.wait(timeout_s)
-        with contextlib.suppress(ValueError):  # it has been opened
+        with contextlib.suppress(ValueError):  # already removed by `end`
             self._gates.remove(gate)

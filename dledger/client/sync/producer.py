@@ -1,7 +1,4 @@
-"""The synchronous front of the producer. See `sync`.
-
-Calls back who waits for a message's result, in a thread that may wait for the client itself.
-"""
+"""The blocking producer, its futures and the thread that runs their callbacks."""
 
 from __future__ import annotations
 
@@ -32,16 +29,16 @@ _Call = Callable[[], object] | None  # None ends the thread
 
 
 class Callbacks:
-    """Makes calls one after the other, in a thread of its own that begins with the first one."""
+    """A thread, started on first use, that runs callbacks in order."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._calls = Line[_Call]()
         self._thread: DaemonThread | None = None
-        self._lock = threading.RLock()  # a signal's handler may stop what is being stopped
+        self._lock = threading.RLock()  # reentrant: a signal handler may call `stop`
 
     def call(self, function: Callable[[], object]) -> None:
-        """Has a function called soon. Any thread."""
+        """Queue a callback. Thread-safe."""
         with self._lock:
             if self._thread is None:
                 self._thread = DaemonThread(self._run, self._name)
@@ -49,14 +46,14 @@ class Callbacks:
         self._calls.put(function)
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """Waits until all calls so far have been made; not within one of them."""
+        """Wait for the queued callbacks to run. Return immediately if called by a callback."""
         if self._thread is not None and not self._thread.is_here:
             done = Gate()
             self._calls.put(done.open)
             done.wait(timeout_s)
 
     def stop(self) -> None:
-        """Makes the calls that are left and ends the thread; within one of them, soon after."""
+        """Run the remaining callbacks and end the thread; wait unless called by a callback."""
         with self._lock:
             thread, self._thread = self._thread, None
         if thread is not None:
@@ -73,24 +70,24 @@ class Callbacks:
 
 
 class SendFuture(concurrent.futures.Future[SendResult]):
-    """The result of a message to come.
+    """The pending result of `Producer.submit`.
 
-    Callbacks are called in the producer's thread for them, in order, not in the one that brings
-    the results: so they may send, and wait for what they send.
+    Callbacks run in order on the producer's callback thread, not on its event loop. They may
+    therefore send messages and wait for the results.
     """
 
     callbacks: Callbacks
 
     def result(self, timeout: float | None = None) -> SendResult:
-        """Returns the result, waiting for it; raises the error if there is one."""
+        """Wait for the send to complete, and return its result or raise its error."""
         return super().result(self._wait_green(timeout))
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Returns the error, waiting for it; None if there is a result."""
+        """Wait for the send to complete, and return its error or `None`."""
         return super().exception(self._wait_green(timeout))
 
     def _wait_green(self, timeout_s: float | None) -> float | None:
-        """Waits as gevent's threads must, if there are any. Returns what is left to wait."""
+        """Under gevent, wait cooperatively. Return the timeout that remains for the caller."""
         if self.done() or not has_gevent():
             return timeout_s
         gate = Gate()
@@ -99,11 +96,11 @@ class SendFuture(concurrent.futures.Future[SendResult]):
         return 0.0
 
     def settle(self, result: SendResult | None, error: BaseException | None) -> None:
-        """Takes the outcome. Called by the producer's loop, which must not wait for anybody.
+        """Set the outcome. Called on the producer's event loop, which must never block for long.
 
-        Whoever looks at a future locks it for a moment. If a signal interrupts that moment, and its
-        handler closes the producer, that moment does not end before we have: then another thread
-        waits for it.
+        A thread that inspects a future holds its lock briefly. If a signal handler interrupts that
+        thread and closes the producer, the lock stays held until the loop has ended. A helper
+        thread then sets the outcome instead.
         """
         lock = self._condition  # type: ignore[attr-defined]
         if lock.acquire(timeout=_MOMENT_S):
@@ -123,7 +120,7 @@ class SendFuture(concurrent.futures.Future[SendResult]):
     def add_done_callback(
         self, fn: Callable[[concurrent.futures.Future[SendResult]], object]
     ) -> None:
-        """Has a function called with this future when it is done; at once if it is."""
+        """Call `fn` with this future when it completes, or immediately if it already has."""
         if self.done():
             super().add_done_callback(fn)
         else:
@@ -131,11 +128,11 @@ class SendFuture(concurrent.futures.Future[SendResult]):
 
 
 class Producer(SyncFront[AsyncProducer]):
-    """Sends messages from a program without an event loop.
+    """A blocking producer. See `AsyncProducer` for the arguments and delivery guarantees.
 
-    Use as `with Producer("group") as producer`, or call `start` and `close`. Several threads may
-    share one: their messages are batched together. One that was started before the process forked
-    starts anew in each child that uses it.
+    Use it as `with Producer("group") as producer`, or call `start` and `close`. Several threads can
+    share a producer, and their messages are batched together. A producer that was started before a
+    fork restarts in each child on first use.
     """
 
     @arguments_of(AsyncProducer)
@@ -156,13 +153,13 @@ class Producer(SyncFront[AsyncProducer]):
 
     @property
     def config(self) -> ProducerConfig:
-        """Timeouts and limits."""
+        """The producer's timeouts and limits."""
         return self._inner.config
 
     def close(self) -> None:
-        """Waits until every message accepted has its result, then disconnects.
+        """Wait for the results of all accepted messages, then disconnect.
 
-        What `submit` was asked to call back has been called by then. Twice does nothing.
+        On return, the callbacks of all futures from `submit` have run. Further calls do nothing.
         """
         try:
             super().close()
@@ -170,12 +167,12 @@ class Producer(SyncFront[AsyncProducer]):
             self._callbacks.stop()
 
     def forked(self) -> None:
-        """Prepares the producer for its use in a child that was forked."""
+        """Reset the producer in a forked child. Called automatically."""
         super().forked()
         self._begin()
 
     def interpreter_ends(self) -> None:
-        """Gives the messages under way the time they have: nobody closed the producer."""
+        """Wait up to `send_timeout_s` for messages in flight at exit. Called automatically."""
         self._patience_s = self._inner.config.send_timeout_s
         super().interpreter_ends()
         self._callbacks.wait(self._patience_s)
@@ -190,7 +187,10 @@ class Producer(SyncFront[AsyncProducer]):
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
     ) -> SendResult:
-        """Sends one message and returns when it is committed. See `AsyncProducer.send`."""
+        """Send a message and block until it is committed.
+
+        See `AsyncProducer.send` for the arguments, the result and the errors.
+        """
         self._loop.check_elsewhere()
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
         send = functools.partial(self._inner.send, message, queue=queue, shard_key=shard_key)
@@ -211,20 +211,24 @@ class Producer(SyncFront[AsyncProducer]):
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
     ) -> concurrent.futures.Future[SendResult]:
-        """Sends one message and returns at once; its result comes in the future.
+        """Send a message and return a future for its result.
 
-        Blocks while `in_flight_max` messages are under way. Messages of one thread for one queue
-        are stored in the order of the calls. Errors as `AsyncProducer.send`, through the future.
-        Its callbacks are called one after the other, in a thread for them: they may send.
+        The call blocks only while `config.in_flight_max` messages are in flight. Messages from one
+        thread to one queue are stored in the order of the calls. See `AsyncProducer.send` for the
+        arguments and for the errors that the future can raise.
+
+        The future cannot be cancelled. Its callbacks run in order on a dedicated thread and may
+        send messages.
 
         Raises:
-            ClientClosedError: (definite) Closed or not started.
-            InvalidParameterError, MessageRejectedError: (definite) Badly formed.
+            ClientClosedError: (definite) The producer is closed or was not started.
+            InvalidParameterError, MessageRejectedError: (definite) The message or an argument is
+                invalid.
         """
         future = SendFuture()
         future.callbacks = self._callbacks
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
-        future.set_running_or_notify_cancel()  # it cannot be called back, so not cancelled either
+        future.set_running_or_notify_cancel()  # a send cannot be cancelled
         if not self._room.take_nowait():
             self._loop.check_elsewhere()
             self._room.take()
@@ -247,7 +251,7 @@ class Producer(SyncFront[AsyncProducer]):
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
     ) -> None:
-        """Sends one message and does not ask what became of it."""
+        """Send a message without waiting for a response. See `AsyncProducer.send_oneway`."""
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
         self._loop.run(self._inner.send_oneway(message, queue=queue, shard_key=shard_key))
 
@@ -256,7 +260,7 @@ class Producer(SyncFront[AsyncProducer]):
     recall = blocking(AsyncProducer.recall)
 
     def wait_idle(self) -> None:
-        """Waits until every message sent so far has its result, and callbacks were called."""
+        """Wait until every message sent so far has a result and its callbacks have run."""
         self._loop.run(self._inner.wait_idle())
         self._callbacks.wait()
 
@@ -272,7 +276,7 @@ class Producer(SyncFront[AsyncProducer]):
     ) -> None:
         try:
             inner = self._inner.send(message, queue=queue, shard_key=shard_key)
-        except Exception as error:  # a wrong type, say; the caller is in another thread
+        except Exception as error:  # such as a TypeError; pass it to the calling thread
             self._room.give_back()
             future.settle(None, error)
             return

@@ -1,4 +1,4 @@
-"""The synchronous front of the pull consumer. See `sync`."""
+"""The blocking pull consumer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from dledger.model import MessageQueue
 
 
 class PullConsumer(SyncFront[AsyncPullConsumer]):
-    """Reads queues explicitly from a program without an event loop. See `AsyncPullConsumer`."""
+    """A blocking consumer that reads any queue from any offset. See `AsyncPullConsumer`.
+
+    Use it as `with PullConsumer(...) as consumer`, or call `start` and `close`.
+    """
 
     @arguments_of(AsyncPullConsumer)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -29,7 +32,7 @@ class PullConsumer(SyncFront[AsyncPullConsumer]):
 
     @property
     def config(self) -> PullConsumerConfig:
-        """How it reads."""
+        """The consumer's timeouts and limits."""
         return self._inner.config
 
     queues = blocking(AsyncPullConsumer.queues)
@@ -38,7 +41,7 @@ class PullConsumer(SyncFront[AsyncPullConsumer]):
     offset_at = blocking(AsyncPullConsumer.offset_at)
 
     def seek(self, queue: MessageQueue, offset: int) -> None:
-        """Sets where the next pull of a queue begins; one that waits there goes on from it."""
+        """Set the position of a queue. A `pull` that is waiting continues from the new position."""
         if self._loop.is_running:
             self._loop.call_soon(self._inner.seek, queue, offset)
         else:
@@ -59,12 +62,15 @@ class PullConsumer(SyncFront[AsyncPullConsumer]):
         timeout_s: float | None = None,
         expression: str | Sql = "*",
     ) -> list[ReceivedMessage]:
-        """Returns the next messages of a queue. See `AsyncPullConsumer.pull`."""
+        """Return the next messages of a queue and advance its position past them.
+
+        See `AsyncPullConsumer.pull` for the arguments and errors.
+        """
         self._loop.check_running()
         pull = self._inner.pull(
             queue, count_max=count_max, timeout_s=timeout_s, expression=expression
         )
         try:
             return self._loop.run(pull)
-        except ClientClosedError:  # meanwhile, by another thread
+        except ClientClosedError:  # closed by another thread during the call
             return []

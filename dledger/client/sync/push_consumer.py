@@ -1,7 +1,4 @@
-"""The synchronous front of the push consumer. See `sync`.
-
-The threads in which a synchronous consumer calls a handler.
-"""
+"""The blocking push consumer and its handler threads."""
 
 from __future__ import annotations
 
@@ -30,35 +27,34 @@ from dledger.errors import ClientClosedError, ConfigError
 from dledger.message import ReceivedMessage
 from dledger.model import MessageQueue
 
-_LOOK_S = 0.2  # for whether a program that waits for its handlers is to end
+_LOOK_S = 0.2  # how often to check for a failure while joining threads
 
 
 class Workers:
-    """Some threads, that of the caller among them, which work until there is no more to do."""
+    """A group of threads, including the caller's, that run the same function.
 
-    def __init__(self, name: str, patience_s: float) -> None:
-        """Starts nothing.
+    Args:
+        name: The prefix of the thread names.
+        grace_s: How long to wait for the other threads after one has failed.
+    """
 
-        Args:
-            name: Of the threads, before their number.
-            patience_s: How long the others may take to end once one has failed.
-        """
+    def __init__(self, name: str, grace_s: float) -> None:
         self._name = name
-        self._patience_s = patience_s
-        self.is_hurried = False  # Ctrl-C came while they were waited for
+        self._patience_s = grace_s
+        self.is_hurried = False  # Ctrl-C interrupted the grace period
 
     def run(
         self, work: Callable[[], None], count: int, stop: Callable[[], None]
     ) -> BaseException | None:
-        """Returns when all have ended, with what was raised first.
+        """Run `work` in `count` threads until all end; return the first exception, if any.
 
         Args:
-            work: What each of them does.
-            count: How many there are.
-            stop: Has all of them end after what they have in hand.
+            work: The function to run.
+            count: The number of threads, including the caller's.
+            stop: Makes all threads end after their current message. Called when one raises.
 
         Raises:
-            ConfigError: The count makes no sense.
+            ConfigError: `count` is less than 1.
         """
         if count < 1:
             raise ConfigError("concurrency", count, "must be at least 1")
@@ -87,7 +83,7 @@ class Workers:
         return ends[0] if ends else None
 
     def _join(self, threads: list[threading.Thread], ends: list[BaseException]) -> None:
-        """Waits for the other threads; not for long once the program is to end."""
+        """Join the other threads; after a failure, wait only for the grace period."""
         for thread in threads:
             while thread.is_alive() and not ends:
                 thread.join(_LOOK_S)
@@ -102,19 +98,25 @@ Handler = Callable[[ReceivedMessage], object]
 BatchHandler = Callable[[list[ReceivedMessage]], object]
 _AsyncHandler = Callable[[ReceivedMessage], Coroutine[Any, Any, object]]
 _AsyncBatchHandler = Callable[[list[ReceivedMessage]], Coroutine[Any, Any, object]]
-# What `run` returns for one: it never does, but raises. Type checkers say at the call that a
-# coroutine is dropped there, which is what would happen.
+# The declared return type of `run` for an async handler, for which it actually raises. Type
+# checkers then report an unused coroutine at the call.
 _NeverRuns = Coroutine[Any, Any, Never]
 
 _D = TypeVar("_D", Delivery, Batch)
 
 
 class PushConsumer(SyncFront[AsyncPushConsumer]):
-    """Delivers a consumer group's messages to a program without an event loop.
+    """A blocking consumer that is assigned a share of its group's queues.
 
-    Three forms: `for message in consumer`, `consumer.run(handler)`, `consumer.poll(timeout_s)`.
-    Guarantees and arguments as `AsyncPushConsumer`. Several threads may iterate at the same time;
-    each message goes to one of them.
+    Use it as `with PushConsumer(...) as consumer`, or call `start` and `close`. There are three
+    ways to receive messages:
+
+    * `consumer.run(handler)` acknowledges a message when the handler returns.
+    * `for message in consumer` acknowledges it when the loop requests the next one.
+    * `consumer.poll(timeout_s)` acknowledges it when the same thread polls again.
+
+    Several threads can iterate or poll at the same time; each message goes to one of them. See
+    `AsyncPushConsumer` for the arguments and delivery guarantees.
     """
 
     @arguments_of(AsyncPushConsumer)
@@ -135,22 +137,26 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
 
     @property
     def config(self) -> PushConsumerConfig:
-        """Intervals and limits."""
+        """The consumer's intervals and limits."""
         return self._inner.config
 
     def stop(self) -> None:
-        """Ends iteration and `run` after the message in hand. Any thread, or a handler."""
+        """End iteration and `run` after the current message. You must still call `close`.
+
+        Safe to call from any thread or from a handler.
+        """
         self._deliveries.request_stop()
         if self._loop.is_running:
             self._loop.call_soon(self._inner.stop)
 
     def close(self) -> None:
-        """Leaves the group: stops delivery, waits for handlers, commits what is processed.
+        """Stop delivery, wait for running handlers, commit the offsets and leave the group.
 
-        A message in the hands of an iteration counts as unfinished. Twice does nothing. Called by
-        a handler of messages, or by that of a signal that interrupts this consumer at work, it
-        returns at once: `run` closes the consumer when the handlers have returned, or an iteration
-        when it ends.
+        Handlers have `config.drain_timeout_s` to finish. Unacknowledged messages are redelivered,
+        including the current message of an iterator. Further calls do nothing.
+
+        The call returns immediately if it comes from a message handler, or from a signal handler
+        that interrupted this consumer. The consumer then closes when `run` or the iteration ends.
         """
         if self._is_interrupted():
             self._closes_later = True
@@ -165,7 +171,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
             try:
                 if not self._workers.is_hurried:
                     self._handling.wait_idle(self._inner.config.drain_timeout_s)
-            except KeyboardInterrupt as error:  # for the handlers' ears: what is done is committed
+            except KeyboardInterrupt as error:  # skip the handlers, but still commit
                 interrupt = error
             self._inner.handlers_outside = len(self._handling)
         super().close()
@@ -173,10 +179,10 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
             raise interrupt
 
     def interpreter_ends(self) -> None:
-        """Commits what is finished; handlers that still run do not end any more."""
+        """Commit the offsets at exit without waiting for handlers. Called automatically."""
         self._inner.handlers_outside = len(self._handling)
         if self._loop.is_running:
-            self._loop.call_soon(self._deliveries.hurry)
+            self._loop.call_soon(self._deliveries.abort_drain)
         super().interpreter_ends()
 
     def __exit__(
@@ -185,29 +191,40 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Closes; without an exception, a message left by `break` or `poll` is acknowledged."""
+        """Close; without an exception, first acknowledge a message left by `break` or `poll`."""
         if kind is None:
             self._acknowledge(Unacked.on_consumer_exit)
         self.close()
 
     def __iter__(self) -> Iterator[ReceivedMessage]:
-        """Iterates until `stop` or `close`; see `messages`."""
+        """Iterate over messages until `stop` or `close`; see `messages`."""
         return self.messages()
 
     def messages(self, *, idle_timeout_s: float | None = None) -> Iterator[ReceivedMessage]:
-        """Iterates over messages as they come; see `AsyncPushConsumer.messages`.
+        """Return an iterator over incoming messages.
+
+        A message is acknowledged when the iterator is asked for the next one. See
+        `AsyncPushConsumer.messages` for the rules after `break` or an exception.
+
+        Args:
+            idle_timeout_s: End the iteration after this many seconds without a message. By default,
+                only `stop` or `close` ends it.
 
         Raises:
-            ClientClosedError: Not started.
+            ClientClosedError: The consumer is closed or was not started.
         """
         self._loop.check_running()
         return _Messages(self, idle_timeout_s)
 
     def poll(self, timeout_s: float) -> ReceivedMessage | None:
-        """Returns the next message or, after the timeout, `None`.
+        """Wait for the next message; return `None` on timeout or after `stop`.
 
-        The message that this thread got before counts as processed; call its `nack` first if it
-        could not be. A thread that ends with a message in hand gives it back.
+        The call acknowledges this thread's previous message. To have that message redelivered, call
+        its `nack` first. If the thread exits, its unacknowledged message is redelivered
+        immediately.
+
+        Raises:
+            ClientClosedError: The consumer is closed or was not started.
         """
         self._loop.check_running()
         return self._poll(timeout_s)
@@ -225,23 +242,28 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
     def run(
         self, handler: Handler, *, concurrency: int = 1, threads: int | None = None
     ) -> _NeverRuns | None:
-        """Hands every message to `handler` until `stop` or `close`; blocks meanwhile.
+        """Call `handler` for each message, blocking until `stop` or `close`.
 
-        A message is processed when the handler returns. If it raises, or has called `nack`, the
-        message goes back to the broker and comes again later; others go on meanwhile. What ends
-        programs, such as `SystemExit`, ends this as well, in whichever thread it was raised; its
-        message comes again. Other handlers then get `drain_timeout_s`, and no time after another
-        Ctrl-C. Exceptions are logged.
+        A message is acknowledged when the handler returns. If the handler raises or calls the
+        message's `nack`, the message is sent back to the broker and redelivered later, while other
+        messages continue. Exceptions are logged.
+
+        An exception that ends the program, such as `SystemExit`, propagates from any handler
+        thread, and its message is redelivered. The other handlers then have
+        `config.drain_timeout_s` to finish; a further Ctrl-C ends that wait.
 
         Args:
-            handler: Called with each message, in the calling thread if `concurrency` is 1.
-            concurrency: Calls at a time, each in a thread; with more than one, the order of a queue
-                is kept only if the consumer is `ordered`.
-            threads: The same.
+            handler: A function that takes a message. It runs in the calling thread if `concurrency`
+                is 1.
+            concurrency: The number of handler threads. Above 1, queue order is kept only if the
+                consumer is `ordered`.
+            threads: An older name for `concurrency`.
 
         Raises:
-            LocalProtocolError: (definite) The handler would not do anything, or has not: it is an
-                `async` function, say. No message counts as processed.
+            LocalProtocolError: (definite) Calling the handler does not run its body, as with an
+                `async` function. The message is not acknowledged.
+            ConfigError: `concurrency` is less than 1.
+            ClientClosedError: The consumer is closed or was not started.
         """
         self._loop.check_running()
         check_handler(handler, "the handler", awaits=False)
@@ -278,16 +300,17 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         wait_s: float = 1.0,
         concurrency: int = 1,
     ) -> _NeverRuns | None:
-        """Hands messages to `handler` in lists, for bulk inserts; blocks meanwhile.
+        """Call `handler` with lists of messages, blocking until `stop` or `close`.
 
-        All of them are processed when the handler returns, but for those whose `nack` was called.
-        If it raises, all come again later, then one by one. Otherwise as `run`; arguments and
-        errors as `AsyncPushConsumer.run_batches`.
+        When the handler returns, all messages are acknowledged except those whose `nack` was
+        called. If it raises, the messages are redelivered immediately, each in a list of its own.
+        In other respects this works like `run`. See `AsyncPushConsumer.run_batches` for the
+        arguments and errors.
         """
         self._loop.check_running()
         check_handler(handler, "the handler", awaits=False)
-        self.batches(count_max, wait_s)  # which checks them
-        self._inner.reader.allow(count_max * (concurrency + 1))
+        self.batches(count_max, wait_s)  # validates the arguments
+        self._inner.reader.raise_prefetch_limit(count_max * (concurrency + 1))
 
         def work() -> None:
             batches = self.batches(count_max, wait_s)
@@ -297,7 +320,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         return None
 
     def _run(self, work: Callable[[], None], threads: int) -> None:
-        """Has some threads, this one among them, call a handler until there is no more to do."""
+        """Run `work` in `threads` threads, including this one, until all have returned."""
         error = self._workers.run(work, threads, self.stop)
         if self._closes_later:
             self.close()
@@ -311,30 +334,34 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
 
     @property
     def is_paused(self) -> bool:
-        """Whether it was paused and not resumed."""
+        """Whether delivery is paused."""
         return self._deliveries.is_paused
 
     def commit(self) -> None:
-        """Commits what is processed, and with it what this thread has in hand."""
+        """Acknowledge this thread's messages and commit the offsets now.
+
+        See `AsyncPushConsumer.commit` for the errors and durability.
+        """
         self._loop.check_running()
         self._acknowledge(Unacked.on_commit)
         self._loop.run(self._inner.reader.commit())
 
     @property
     def assignment(self) -> list[MessageQueue]:
-        """The queues this member holds now, sorted."""
+        """The queues currently assigned to this consumer, sorted."""
         return self._inner.assignment
 
     wait_assigned = blocking(AsyncPushConsumer.wait_assigned)
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     batches = direct(AsyncPushConsumer.batches)
 
     def _is_interrupted(self) -> bool:
-        """Whether the caller interrupts, in this thread, what this consumer is doing there.
+        """Return whether this thread is already inside a call that delivers messages.
 
-        That is so in a handler, also in one of a signal, which may come at any instruction. To wait
-        would then mean to wait for oneself. The stack shows it, at no cost to what is interrupted.
+        That is the case in a message handler, and in a signal handler, which can run at any
+        instruction. Blocking there would deadlock. Inspecting the stack adds no cost to the
+        delivery path.
         """
         frame: FrameType | None = sys._getframe(1)
         while frame is not None:
@@ -354,7 +381,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
         event(self._acks.unacked)
 
     def _take(self, timeout_s: float | None) -> Delivery | None:
-        """Takes the next message in this thread; only for waiting it needs the loop's."""
+        """Take the next delivery in this thread, using the event loop only to wait."""
         deliveries = self._deliveries
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while (delivery := deliveries.take_nowait()) is None:
@@ -362,23 +389,23 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
             try:
                 if deliveries.is_stopping or not self._loop.run(deliveries.wait_ready(left)):
                     return None
-            except ClientClosedError:  # by another thread
+            except ClientClosedError:  # closed by another thread
                 return None
         return delivery
 
     def _take_ready(self, timeout_s: float | None) -> Delivery | None:
-        """Takes the next message that is ready for the program."""
+        """Take the next delivery that passes the consumer's hooks."""
         while (delivery := self._take(timeout_s)) is not None:
             if self._hooked is None or self._hooked.hand_over(delivery):
                 break
         return delivery
 
     def _take_batch(self, batches: Batches | OrderedBatches) -> Batch | None:
-        """Takes a batch, waiting until one is due; `None` when stopping."""
+        """Wait until a batch is due and return it; return `None` when the consumer stops."""
         try:
             while (batch := batches.take_nowait()) is None and not self._deliveries.is_stopping:
                 self._loop.run(self._deliveries.wait_ready(batches.left_s))
-        except ClientClosedError:  # by another thread
+        except ClientClosedError:  # closed by another thread
             return None
         finally:
             batches.give_up()
@@ -408,7 +435,7 @@ class PushConsumer(SyncFront[AsyncPushConsumer]):
                     result = handler(delivery.message)
                 else:
                     result = hooked.call(handler, delivery)
-            except (Exception, asyncio.CancelledError) as error:  # nobody cancels threads
+            except (Exception, asyncio.CancelledError) as error:  # threads are never cancelled
                 self._inner.failures.note(delivery.message, error)
                 source.fail(delivery, error)
             except BaseException:
@@ -449,7 +476,7 @@ class _Messages(MessageIterator):
         return delivery.message
 
 
-# Whoever is found in one of these is at work on a consumer's messages.
+# A thread with one of these functions on its stack is delivering a consumer's messages.
 _BUSY = frozenset(
     method.__code__
     for method in (

@@ -1,4 +1,4 @@
-"""The synchronous front of the simple consumer. See `sync`."""
+"""The blocking simple consumer."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from dledger.message import ReceivedMessage
 
 
 class SimpleConsumer(SyncFront[AsyncSimpleConsumer]):
-    """Receives and acknowledges messages in a program without an event loop.
+    """A blocking consumer that leases and acknowledges individual messages.
 
-    Guarantees, arguments and errors as `AsyncSimpleConsumer`. Several threads may share one.
+    Use it as `with SimpleConsumer(...) as consumer`, or call `start` and `close`. Several threads
+    can share a consumer. See `AsyncSimpleConsumer` for the arguments, guarantees and errors.
     """
 
     @arguments_of(AsyncSimpleConsumer)
@@ -30,7 +31,7 @@ class SimpleConsumer(SyncFront[AsyncSimpleConsumer]):
 
     @property
     def config(self) -> SimpleConsumerConfig:
-        """How it receives."""
+        """The consumer's timeouts and limits."""
         return self._inner.config
 
     subscribe = blocking(AsyncSimpleConsumer.subscribe)
@@ -39,20 +40,23 @@ class SimpleConsumer(SyncFront[AsyncSimpleConsumer]):
     def receive(
         self, max_messages: int = 16, *, invisible_s: float = 30.0, wait_s: float = 20.0
     ) -> list[ReceivedMessage]:
-        """Returns messages that nobody else gets meanwhile. See `AsyncSimpleConsumer.receive`."""
+        """Wait for messages and lease them for `invisible_s` seconds.
+
+        See `AsyncSimpleConsumer.receive` for the arguments and errors.
+        """
         self._loop.check_running()
         receive = self._inner.receive(max_messages, invisible_s=invisible_s, wait_s=wait_s)
         try:
             return self._loop.run(receive)
-        except ClientClosedError:  # meanwhile, by another thread
+        except ClientClosedError:  # closed by another thread during the call
             return []
 
     def wait_messages(self, wait_s: float = 20.0) -> bool:
-        """Waits until there is something to receive. See `AsyncSimpleConsumer.wait_messages`."""
+        """Wait until messages are available. See `AsyncSimpleConsumer.wait_messages`."""
         self._loop.check_running()
         try:
             return self._loop.run(self._inner.wait_messages(wait_s))
-        except ClientClosedError:  # meanwhile, by another thread
+        except ClientClosedError:  # closed by another thread during the call
             return False
 
     ack = blocking(AsyncSimpleConsumer.ack)

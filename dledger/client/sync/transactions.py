@@ -1,4 +1,4 @@
-"""The synchronous front of the transaction producer. See `sync`."""
+"""The blocking transaction producer."""
 
 from __future__ import annotations
 
@@ -27,11 +27,10 @@ Checker = Callable[[ReceivedMessage], TransactionState]
 
 
 class TransactionProducer(SyncFront[AsyncTransactionProducer]):
-    """Sends messages in transactions from a program without an event loop.
+    """A blocking producer of transactional messages. See `AsyncTransactionProducer`.
 
-    Local transactions run in the thread that sends; the checker runs in threads of its own.
-    Several threads may share one, and forked processes, as with `Producer`. See
-    `AsyncTransactionProducer`.
+    A local transaction runs in the thread that calls `send`, and the checker runs in separate
+    threads. Like `Producer`, the client can be shared by threads and restarts in a forked child.
     """
 
     def __init__(
@@ -46,7 +45,7 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
         hooks: Sequence[SendHook] = (),
         config: ProducerConfig | None = None,
     ) -> None:
-        """Checks the arguments; connects to nothing. See `AsyncTransactionProducer`."""
+        """Validate the arguments without connecting. See `AsyncTransactionProducer`."""
 
         async def check(message: ReceivedMessage) -> TransactionState:
             return await in_thread(lambda: checker(message), f"check {group}")
@@ -73,7 +72,7 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
 
     @property
     def producer(self) -> Producer:
-        """The producer below, for messages without a transaction. It lives as long as this one."""
+        """The underlying producer, for ordinary messages. It starts and closes with this client."""
         if self._plain is None or self._plain.below is not self._inner:
             self._plain = _Plain(self._inner.producer, self._loop, self._inner)
         return self._plain
@@ -81,7 +80,7 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
     queues = blocking(AsyncTransactionProducer.queues)
 
     def close(self) -> None:
-        """Waits for what is under way, callbacks included; then disconnects."""
+        """Wait for the messages in flight and their callbacks, then disconnect."""
         try:
             super().close()
         finally:
@@ -97,9 +96,9 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
         shard_key: str | None = None,
         immunity_s: int | None = None,
     ) -> TransactionResult:
-        """Sends a message that becomes visible if a local transaction succeeds.
+        """Send a half message, run `local`, and commit or roll back according to its result.
 
-        Arguments and errors as `AsyncTransactionProducer.send`.
+        See `AsyncTransactionProducer.send` for the arguments and errors.
         """
         half = self.prepare(message, queue=queue, shard_key=shard_key, immunity_s=immunity_s)
         if half.status is not SendStatus.SEND_OK:
@@ -111,7 +110,7 @@ class TransactionProducer(SyncFront[AsyncTransactionProducer]):
 
 
 class _Plain(Producer):
-    """The producer below a transaction producer, which starts and closes it."""
+    """The ordinary producer inside a transaction producer, which owns its lifecycle."""
 
     def __init__(
         self, inner: AsyncProducer, loop: BackgroundLoop, below: AsyncTransactionProducer
@@ -122,13 +121,13 @@ class _Plain(Producer):
         self._begin()
 
     def start(self) -> None:
-        """Does nothing: it lives as long as the transaction producer."""
+        """Do nothing: the transaction producer starts this producer."""
 
     def close(self) -> None:
-        """Waits for what is under way only."""
+        """Wait for the messages in flight without disconnecting."""
         if self._loop.is_running:
             self.wait_idle()
 
     def end(self) -> None:
-        """Makes the callbacks that are left."""
+        """Run the remaining callbacks and stop their thread."""
         self._callbacks.stop()

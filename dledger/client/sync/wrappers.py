@@ -1,9 +1,9 @@
-"""Methods of a synchronous client that do what those of its asynchronous twin do, and wait.
+"""Helpers that derive the methods of a blocking client from those of its asyncio client.
 
-    class PullConsumer(SyncFront[AsyncPullConsumer]):
+    class PullConsumer(BlockingClient[AsyncPullConsumer]):
         queues = blocking(AsyncPullConsumer.queues)
 
-Arguments, types and documentation are those of the twin, for type checkers, editors and `help`.
+The wrappers keep the signature and docstring, for type checkers, editors and `help`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class Front(Protocol[A_co]):
-    """What has a twin, and a loop on which it lives."""
+    """An object with an asyncio client and the background loop that runs it."""
 
     _loop: BackgroundLoop
 
@@ -32,7 +32,7 @@ class Front(Protocol[A_co]):
 def blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Front[A], P], T]:
-    """Returns a method that has the twin do the same, and returns when it is done."""
+    """Return a method that runs `method` on the background loop and waits for its result."""
 
     @functools.wraps(method)
     def call(self: Front[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -44,7 +44,7 @@ def blocking(
 def direct(
     method: Callable[Concatenate[A, P], T],
 ) -> Callable[Concatenate[Front[A], P], T]:
-    """Returns a method that calls the twin's where it is: one that any thread may call."""
+    """Return a method that calls the thread-safe `method` in the caller's thread."""
 
     @functools.wraps(method)
     def call(self: Front[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -56,7 +56,7 @@ def direct(
 def arguments_of(
     twin: Callable[P, object],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
-    """Gives an `__init__` the arguments and the documentation of the twin's."""
+    """Give an `__init__` the signature and docstring of the asyncio client's constructor."""
 
     def change(init: Callable[..., None]) -> Callable[Concatenate[Any, P], None]:
         original = twin.__init__  # type: ignore[misc]  # that of this very class
@@ -66,7 +66,7 @@ def arguments_of(
 
 
 def _renamed(function: T) -> T:
-    """Takes `Async` from the name by which errors call a method."""
+    """Remove the `Async` prefix from the qualified name, which error messages show."""
     name: str = function.__qualname__  # type: ignore[attr-defined]
     function.__qualname__ = name.removeprefix("Async")  # type: ignore[attr-defined]
     return function
