@@ -1,7 +1,8 @@
-"""Has the wheel install `dledger` alone at the top level; everything else is in pyproject.toml.
+"""Build steps that make `dledger` the wheel's only top-level package.
 
-The repository keeps its packages side by side. The wheel has those that applications may have, too,
-in `dledger/programs`: see `docs/decisions.md`.
+The repository keeps its packages side by side. Their names could clash with an application's
+packages, so the wheel has them under `dledger/programs`: see `docs/decisions.md`. All other build
+settings are in pyproject.toml.
 """
 
 import shutil
@@ -13,8 +14,9 @@ from setuptools.command.egg_info import egg_info
 
 PROGRAMS = ("broker", "cli", "jepsen_tests", "nameserver", "store")
 
-# Released versions had them at the top level. Python runs this line when it starts: it asks
-# `dledger.programs` for such a package where there is no other. It must not import anything itself.
+# Released versions installed these packages at the top level. Python runs this `.pth` line at
+# startup. It adds a last-resort finder that resolves the old names through `dledger.programs`. The
+# line must not import dledger until the finder is used.
 RELEASED_NAMES = f"""\
 import sys; sys.meta_path.append(type("DledgerPrograms", (), {{"find_spec": staticmethod(\
 lambda name, path=None, target=None: __import__("dledger.programs", fromlist=["find"]).find(name) \
@@ -23,15 +25,15 @@ if name in {PROGRAMS} else None)}}))
 
 
 class BuildPackages(build_py):
-    """Builds the packages as setuptools does, then puts them where the wheel has them."""
+    """Build command that moves the server and CLI packages under `dledger/programs`."""
 
     def run(self) -> None:
-        """Leaves an editable installation as it is: that is the checkout."""
+        """Build and move the packages. An editable installation keeps the checkout's layout."""
         if self.editable_mode:
             super().run()
             return
         top = Path(self.build_lib)
-        for name in ("dledger", *PROGRAMS):  # of earlier builds: modules that are gone since
+        for name in ("dledger", *PROGRAMS):  # remove stale modules of earlier builds
             shutil.rmtree(top / name, ignore_errors=True)
         super().run()
         for name in PROGRAMS:
@@ -40,10 +42,10 @@ class BuildPackages(build_py):
 
 
 class Metadata(egg_info):
-    """Says what is installed at the top level."""
+    """Metadata command that lists only `dledger` as a top-level package."""
 
     def run(self) -> None:
-        """Corrects what setuptools has concluded from the repository."""
+        """Write the metadata, then overwrite the `top_level.txt` inferred by setuptools."""
         super().run()
         Path(self.egg_info, "top_level.txt").write_text("dledger\n", encoding="utf-8")
 

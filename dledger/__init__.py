@@ -1,7 +1,7 @@
-"""Apache RocketMQ's model and wire protocol on a Raft-replicated log: the public face.
+"""A message queue with Apache RocketMQ's model and wire protocol on a Raft-replicated log.
 
-Names are loaded when first used, so that importing `dledger.message`, say, in a server does not
-load the clients.
+This module exports the public API. Names are imported on first use, so that a server that imports
+`dledger.message`, for example, does not load the clients.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`python -P -m dledger`: the `dledger` command where no console script is installed."""
+"""Entry point of `python -P -m dledger`, which is equivalent to the `dledger` command."""
 
 from dledger.programs import main
 

@@ -1,8 +1,9 @@
-"""Who of a group reads which queue: a pure rule that every member, or a broker, computes alike.
+"""Strategies that assign a topic's queues to the members of a consumer group. No I/O.
 
-Nobody coordinates the members of a group. Each asks for the list of members, sorts it and the
-queues in the same way and takes its share; so all must use the same strategy. For a moment after a
-change two members may hold one queue; then messages come twice, never not at all.
+There is no coordinator. Each member (or a broker) fetches the member list, sorts members and queues
+in the same way and computes its own share, so all members must use the same strategy. During a
+rebalance two members may briefly read the same queue. That can duplicate messages but cannot lose
+them.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ Strategy = Callable[[Sequence[MessageQueue], Sequence[str], str], list[MessageQu
 def allocate_average(
     queues: Sequence[MessageQueue], members: Sequence[str], me: str
 ) -> list[MessageQueue]:
-    """Returns my share in one consecutive run; shares differ by at most one queue.
+    """Return this member's share as a contiguous range. Shares differ by at most one queue.
 
     Args:
         queues: All queues of the topic, in any order.
-        members: Client ids of the group, in any order.
-        me: My own client id. A member that is not in the list gets nothing: the brokers do not
-            know it yet, so the others do not count it.
+        members: Client ids of the consumer group, in any order.
+        me: This member's client id. If it is not in `members`, it gets no queues: the brokers do
+            not know it yet, so the other members do not count it.
 
     Source:
         Allocation strategy `AVG` of the RocketMQ clients.
@@ -52,7 +53,7 @@ def allocate_average(
 def allocate_circle(
     queues: Sequence[MessageQueue], members: Sequence[str], me: str
 ) -> list[MessageQueue]:
-    """Returns every n-th queue for n members, like cards dealt in turn (`AVG_BY_CIRCLE`)."""
+    """Return this member's share when queues are assigned round robin (`AVG_BY_CIRCLE`)."""
     order = sorted(set(members))
     if me not in order:
         return []
@@ -66,18 +67,18 @@ def allocate_consistent_hash(
     *,
     virtual_nodes: int = VIRTUAL_NODES,
 ) -> list[MessageQueue]:
-    """Returns the queues for which I am the next member on a ring of hashes (`CONSISTENT_HASH`).
+    """Return the queues that map to this member on a hash ring (`CONSISTENT_HASH`).
 
-    A member that comes or goes moves only the queues it takes or had; shares may differ a lot.
+    When a member joins or leaves, only its own queues move. Shares may be very uneven.
 
     Args:
-        queues, members, me: As `allocate_average`.
-        virtual_nodes: Places of each member on the ring; the same for all members.
+        queues, members, me: As for `allocate_average`.
+        virtual_nodes: Positions on the ring per member. Must be equal for all members.
     """
     order = sorted(set(members))
     if me not in order:
         return []
-    # Of members with the same hash the later one has the place, as in the RocketMQ clients.
+    # On a hash collision the later member wins, as in the RocketMQ clients.
     ring = {_ring_hash(f"{name}-{n}"): name for name in order for n in range(virtual_nodes)}
     places = sorted(ring)
 
@@ -91,14 +92,14 @@ def allocate_consistent_hash(
 def allocate_machine_room(
     queues: Sequence[MessageQueue], members: Sequence[str], me: str, *, rooms: Collection[str]
 ) -> list[MessageQueue]:
-    """Returns my share of the queues in some rooms only (`MACHINE_ROOM`).
+    """Return this member's share of the queues in the given machine rooms (`MACHINE_ROOM`).
 
-    A queue lies in the room that its broker's name begins with: `room@broker`. Nobody of the group
-    reads the others.
+    A queue's machine room (data center) is the prefix of its broker name: `room@broker`. The
+    consumer group does not read queues in other machine rooms.
 
     Args:
-        queues, members, me: As `allocate_average`.
-        rooms: The rooms whose queues this group reads; the same for all members.
+        queues, members, me: As for `allocate_average`.
+        rooms: The machine rooms to read. Must be equal for all members.
     """
     order = sorted(set(members))
     if me not in order:
@@ -119,9 +120,9 @@ def allocate_configured(
     *,
     configured: Collection[MessageQueue],
 ) -> list[MessageQueue]:
-    """Returns the queues that I was told to read, whoever else is there (`CONFIG`).
+    """Return the configured queues, regardless of the other members (`CONFIG`).
 
-    The group's retry topic, whose queues nobody can name beforehand, is shared out evenly.
+    The queues of the retry topic cannot be configured in advance, so they are shared evenly.
     """
     if queues and all(queue.topic.startswith(RETRY_PREFIX) for queue in queues):
         return allocate_average(queues, members, me)
@@ -135,13 +136,13 @@ def strategy(
     rooms: Collection[str] = (),
     configured: Collection[MessageQueue] = (),
 ) -> Strategy:
-    """Returns the strategy of a wire name.
+    """Return the strategy with the given protocol name.
 
     Args:
         name: One of `STRATEGIES`.
-        virtual_nodes: For `CONSISTENT_HASH`.
-        rooms: For `MACHINE_ROOM`.
-        configured: For `CONFIG`.
+        virtual_nodes: Parameter of `CONSISTENT_HASH`.
+        rooms: Parameter of `MACHINE_ROOM`.
+        configured: Parameter of `CONFIG`.
     """
     strategies: dict[str, Strategy] = {
         "AVG": allocate_average,
@@ -158,7 +159,7 @@ def _ring_hash(key: str) -> int:
 
 
 def _java_text(queue: MessageQueue) -> str:
-    """Returns a queue as text in the RocketMQ clients' form, which they hash."""
+    """Format a queue as the RocketMQ clients do before they hash it."""
     return (
         f"MessageQueue [topic={queue.topic}, brokerName={queue.broker_name}, "
         f"queueId={queue.queue_id}]"
@@ -172,13 +173,13 @@ def _room(queue: MessageQueue) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a rebalance takes away and gives, each sorted."""
+    """The queues that a rebalance revokes and adds, each list sorted."""
 
     revoked: list[MessageQueue]
     added: list[MessageQueue]
 
 
 def difference(held: Iterable[MessageQueue], wanted: Iterable[MessageQueue]) -> Change:
-    """Returns what to give up and what to take to get from `held` to `wanted`."""
+    """Return the queues to revoke and to add in order to reach the `wanted` assignment."""
     before, after = set(held), set(wanted)
     return Change(sorted(before - after), sorted(after - before))

@@ -1,7 +1,7 @@
-"""The CRC-32 of log records and message bodies: zlib's, computed by who is fastest here.
+"""CRC-32 of log records and message bodies, using the fastest available implementation.
 
-zlib-ng uses the processor's carry-less multiplication and is about six times as fast as the zlib
-that most systems have; the values are the same. Where it is not installed zlib does.
+zlib-ng uses the processor's carry-less multiplication and is about six times as fast as most
+systems' zlib. The results are identical. If zlib-ng is not installed, zlib is used.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 
 def fastest_crc32() -> Callable[..., int]:
-    """Returns `crc32(data, value=0)` with the values of `zlib.crc32`."""
+    """Return the fastest installed equivalent of `zlib.crc32`."""
     try:
         from zlib_ng import zlib_ng
     except ImportError:

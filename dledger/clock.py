@@ -1,4 +1,4 @@
-"""The only place that reads the machine's clocks."""
+"""Clock interface, with the system clock and a manual clock for tests."""
 
 from __future__ import annotations
 
@@ -7,45 +7,45 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Wall time for what people and other machines read, monotonic time for durations."""
+    """Source of wall time for timestamps and of monotonic time for durations."""
 
     def wall_ms(self) -> int:
-        """Returns milliseconds since the epoch; may jump in both directions."""
+        """Return milliseconds since the epoch. The value may jump in either direction."""
         ...
 
     def monotonic(self) -> float:
-        """Returns seconds from an arbitrary point; never goes back."""
+        """Return seconds since an arbitrary point. The value never decreases."""
         ...
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The operating system's clocks."""
 
     def wall_ms(self) -> int:
-        """Returns milliseconds since the epoch."""
+        """Return milliseconds since the epoch."""
         return time.time_ns() // 1_000_000
 
     def monotonic(self) -> float:
-        """Returns seconds of the monotonic clock."""
+        """Return the monotonic time in seconds."""
         return time.monotonic()
 
 
 class ManualClock:
-    """A clock for tests that moves only when told to."""
+    """A clock for tests that moves only when `advance` is called."""
 
     def __init__(self, wall_ms: int = 1_700_000_000_000, monotonic: float = 1000.0) -> None:
         self._wall_ms = float(wall_ms)
         self._monotonic = monotonic
 
     def wall_ms(self) -> int:
-        """Returns the set wall time."""
+        """Return the simulated wall time."""
         return int(self._wall_ms)
 
     def monotonic(self) -> float:
-        """Returns the set monotonic time."""
+        """Return the simulated monotonic time."""
         return self._monotonic
 
     def advance(self, seconds: float) -> None:
-        """Moves both clocks forward."""
+        """Move the wall time and the monotonic time forward."""
         self._monotonic += seconds
         self._wall_ms += seconds * 1000

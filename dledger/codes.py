@@ -1,20 +1,20 @@
-"""Numbers of the RocketMQ remoting protocol: request codes, response codes, flags, limits.
+"""Constants of the RocketMQ remoting protocol: request and response codes, flags and limits.
 
 Source: apache/rocketmq `RequestCode`, `ResponseCode`, `RemotingSysResponseCode`, `MQVersion`,
-`MessageSysFlag`, `PullSysFlag`, `PermName`. Only the numbers are taken; names follow the glossary.
+`MessageSysFlag`, `PullSysFlag`, `PermName`. The values are RocketMQ's; some names differ.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum, IntFlag
 
-# The version we announce. Clients of 5.x enable SQL filters and standard JSON above 401.
+# The announced version. 5.x clients enable SQL filters and standard JSON above 401.
 PROTOCOL_VERSION = 477
 LANGUAGE = "PYTHON"
 
 
 class RequestCode(IntEnum):
-    """What a request asks for."""
+    """The operation of a request."""
 
     SEND_MESSAGE = 10
     PULL_MESSAGE = 11
@@ -119,7 +119,7 @@ class RequestCode(IntEnum):
     NOTIFICATION = 200054
     POLLING_INFO = 200055
     BATCH_ACK_MESSAGE = 200151
-    # Ours, far from RocketMQ's.
+    # dledger extensions, numbered well apart from RocketMQ's codes.
     TRANSFER_LEADER = 30_001
     ADD_REPLICA = 30_002
     REMOVE_REPLICA = 30_003
@@ -139,7 +139,7 @@ class RequestCode(IntEnum):
 
 
 class ResponseCode(IntEnum):
-    """What a response says."""
+    """The status of a response."""
 
     SUCCESS = 0
     SYSTEM_ERROR = 1
@@ -207,7 +207,7 @@ class PullFlag(IntFlag):
 
 
 class Permission(IntFlag):
-    """What may be done with a topic."""
+    """Permission bits of a topic."""
 
     INHERIT = 1
     WRITE = 2
@@ -215,21 +215,22 @@ class Permission(IntFlag):
     PRIORITY = 8
 
 
-# Extension fields of our own, ignored by every other implementation.
+# dledger's extension fields, which other implementations ignore.
 #
-# A request that carries EXT_NO_FORWARD wants a definite "not leader" with the leader's address
-# instead of being forwarded. EXT_FORWARDED marks a request that has already made its one hop.
-# A failed response carries EXT_OUTCOME: OUTCOME_REFUSED means that the operation certainly did
-# not and will not take effect, OUTCOME_UNKNOWN that it may still.
-#
-# A send with EXT_PRODUCER_ID (16 hex digits) and EXT_SEQUENCE (the producer's number of the
-# request's first message in that queue) is stored once, however often it comes. Its successful
-# answer carries EXT_DEDUPLICATED: "1" if it repeated an earlier request, else "0".
-# A pull with EXT_UNFINISHED comes from a member that still processes messages of the queue.
-# A commit with EXT_ONLY counts only where the group has no offset yet (ONLY_FIRST), or at most a
-# lower one (ONLY_HIGHER); if another offset stays, the answer names it in EXT_KEPT.
-# Who asks for a queue's end is told in EXT_WALL_MS what time it is.
-# Acknowledgements with EXT_PATIENCE_MS may wait so long for others, and share their log entry.
+# EXT_NO_FORWARD: do not forward the request; respond with a definite "not leader" error and the
+# leader's address.
+# EXT_FORWARDED: the request was already forwarded once and must not be forwarded again.
+# EXT_OUTCOME: set on an error response. OUTCOME_REFUSED means that the operation did not and will
+# not take effect; OUTCOME_UNKNOWN means that it still may.
+# EXT_PRODUCER_ID, EXT_SEQUENCE: make a send idempotent. The id has 16 hex digits. The sequence is
+# the producer's number, in that queue, of the request's first message.
+# EXT_DEDUPLICATED: set on the response to an idempotent send; "1" for a duplicate, otherwise "0".
+# EXT_UNFINISHED: the pulling member is still processing messages from the queue.
+# EXT_ONLY: makes an offset commit conditional. ONLY_FIRST requires that there is no committed
+# offset; ONLY_HIGHER also accepts a lower committed offset.
+# EXT_KEPT: the offset that remains committed when a conditional commit has no effect.
+# EXT_WALL_MS: the broker's wall time, in the response to GET_MAX_OFFSET.
+# EXT_LINGER_MS: how long acknowledgements may wait to share a log entry with others.
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_OUTCOME = "dlOutcome"
@@ -244,8 +245,8 @@ ONLY_FIRST, ONLY_HIGHER = "first", "higher"
 EXT_KEPT = "dlKept"
 EXT_WALL_MS = "dlWallMs"
 EXT_PATIENCE_MS = "dlPatienceMs"
-# A replica that hands a request on says for which user, and from where he has sent it. Only the
-# cluster's own servers are believed.
+# The user and client address on whose behalf a replica forwards a request. Trusted only if the
+# sender is one of the cluster's own servers.
 EXT_ASKER = "dlAsker"
 EXT_ASKER_HOST = "dlAskerHost"
 OUTCOME_REFUSED = "refused"
@@ -258,12 +259,14 @@ TOPIC_LENGTH_MAX = 127
 TOPIC_LENGTH_MAX_SYSTEM = 255  # %RETRY% and %DLQ% topics
 GROUP_LENGTH_MAX = 120
 AUTO_CREATE_TOPIC = "TBW102"
-# Nobody consumes in it. Whoever asks for its members asks a replica whether it leads.
+# A group without consumers. Clients request its member list to test whether a replica is the
+# leader.
 PROBE_GROUP = "CLIENT_INNER_PRODUCER"
-# Under this group's name a replay of dead letters keeps its place in each of their topics.
+# The group under which dead-letter replay stores its offset in each dead-letter topic.
 REPLAY_GROUP = "CID_RMQ_SYS_DLQ_REPLAY"
 RETRY_PREFIX = "%RETRY%"
-# Of a nameserver's key-value table: order topics, and all broker groups that ever registered.
+# Namespaces in the nameserver's key-value table: order topics, and every broker group that ever
+# registered.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"
 BROKER_GROUPS_NAMESPACE = "DLEDGER_BROKER_GROUPS"
 # RocketMQ's default table of delay levels 1 to 18.

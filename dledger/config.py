@@ -1,13 +1,13 @@
-"""Loads frozen configuration records: defaults < TOML file < environment < overrides.
+"""Configuration loader. Precedence: defaults < TOML file < environment < overrides.
 
-A component describes its configuration as a frozen, keyword-only dataclass whose fields may be
-`int`, `float`, `bool`, `str`, `pathlib.Path`, enums, `Literal`s, `X | None`, `list[X]`,
-`tuple[X, ...]`, `dict[str, X]` and further dataclasses. `load_config` fills it and refuses what it
-does not know, with the nearest known name: a misspelt key that is silently ignored is a default
-that nobody asked for. Numbers of bytes, hours, seconds or milliseconds may have a unit: "72h".
+A component declares its configuration as a frozen, keyword-only dataclass. Fields may be `int`,
+`float`, `bool`, `str`, `pathlib.Path`, enums, `Literal`s, `X | None`, `list[X]`, `tuple[X, ...]`,
+`dict[str, X]` and nested dataclasses. `load_config` rejects unknown keys and suggests the closest
+known name, so that a typo cannot silently select a default. Sizes and durations may have a unit,
+such as "72h".
 
-Each class checks its own fields in `__post_init__` and raises `ConfigError`; the loader prefixes
-the path, so that the text names `store.segment_bytes` and not merely `segment_bytes`.
+Each class validates its fields in `__post_init__` and raises `ConfigError`. The loader adds the
+path, so that the error names `store.segment_bytes` instead of `segment_bytes`.
 """
 
 from __future__ import annotations
@@ -41,22 +41,19 @@ def load_config(
     overrides: Mapping[str, object] | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> T:
-    """Builds a configuration record from all its sources; the later one wins.
+    """Build and validate a configuration from a file, the environment and overrides.
 
     Args:
         cls: A dataclass, normally frozen and keyword-only.
-        path: TOML file of at most `FILE_BYTES_MAX`; `None` means no file.
-        env_prefix: `"DLEDGER_BROKER"` makes `DLEDGER_BROKER__STORE__SEGMENT_BYTES` set
-            `store.segment_bytes`; `None` ignores the environment.
-        overrides: Values of the highest rank, nested or with dotted names. A value `None` means
-            "not given". Strings are parsed like those of the environment.
-        environ: The environment; by default the process's own.
-
-    Returns:
-        The record, with every field checked.
+        path: A TOML file of at most `FILE_BYTES_MAX` bytes, or None for no file.
+        env_prefix: With `"DLEDGER_BROKER"`, the variable `DLEDGER_BROKER__STORE__SEGMENT_BYTES`
+            sets `store.segment_bytes`. None ignores the environment.
+        overrides: Values with the highest precedence, nested or with dotted names. None values are
+            ignored. Strings are parsed like environment variables.
+        environ: The environment. Defaults to `os.environ`.
 
     Raises:
-        ConfigError: Something is unknown, missing, of the wrong type or breaks a rule.
+        ConfigError: A key is unknown or missing, or a value is invalid.
     """
     merged: dict[str, Any] = {}
     if path is not None:
@@ -69,10 +66,10 @@ def load_config(
 
 
 def build_config(cls: type[T], values: Mapping[str, object]) -> T:
-    """Builds a configuration record from nested plain values, as TOML gives them.
+    """Build a configuration from nested plain values, such as parsed TOML.
 
     Raises:
-        ConfigError: As `load_config`.
+        ConfigError: As for `load_config`.
     """
     try:
         return typing.cast("T", _build(cls, values, ""))
@@ -85,14 +82,14 @@ def build_config(cls: type[T], values: Mapping[str, object]) -> T:
 
 
 def change_config(config: T, changes: Mapping[str, str]) -> T:
-    """Returns a configuration record with other values.
+    """Return a copy of a configuration with some values replaced.
 
     Args:
-        config: A record of dataclasses.
-        changes: Texts by dotted names: `{"store.retention_hours": "12"}`.
+        config: A configuration dataclass.
+        changes: New values as strings, by dotted name: `{"store.retention_hours": "12"}`.
 
     Raises:
-        ConfigError: There is no such field, or the value breaks a rule.
+        ConfigError: A name is unknown or a value is invalid.
     """
     for name, text in changes.items():
         head, _, rest = name.partition(".")
@@ -108,7 +105,7 @@ def change_config(config: T, changes: Mapping[str, str]) -> T:
 
 
 def config_keys(cls: type[Any], at: str = "") -> Iterator[str]:
-    """Yields the dotted names of all values that a record takes."""
+    """Yield the dotted name of every setting in a configuration class."""
     for name, kind in typing.get_type_hints(cls).items():
         if dataclasses.is_dataclass(kind):
             yield from config_keys(typing.cast("type[Any]", kind), f"{at}{name}.")
@@ -117,9 +114,9 @@ def config_keys(cls: type[Any], at: str = "") -> Iterator[str]:
 
 
 def flatten_config(config: object, at: str = "") -> Iterator[tuple[str, str]]:
-    """Yields the fields of a configuration record by dotted name, as texts.
+    """Yield each setting of a configuration as a dotted name and a string value.
 
-    Records within are flattened too; lists become their items joined by `;`.
+    Nested dataclasses are flattened, and list items are joined with `;`.
     """
     record: Any = config
     for field in dataclasses.fields(record):
@@ -134,24 +131,21 @@ def flatten_config(config: object, at: str = "") -> Iterator[tuple[str, str]]:
 
 
 def expand_path(path: str | Path) -> Path:
-    """Returns a path in which a leading `~` or `~user` is that home directory.
-
-    As a shell does; but where something of that very name lies, it is meant.
-    """
+    """Expand a leading `~` or `~user`, unless a file with that literal name exists."""
     plain = Path(path)
     if not str(plain).startswith("~") or Path(plain.parts[0]).exists():
         return plain
     try:
         return plain.expanduser()
-    except RuntimeError:  # there is no such user
+    except RuntimeError:  # unknown user
         return plain
 
 
 def read_toml(path: str | Path) -> dict[str, object]:
-    """Returns the content of a TOML file.
+    """Read and parse a TOML file.
 
     Raises:
-        ConfigError: The file cannot be read, is too large or is not TOML.
+        ConfigError: The file is unreadable, too large or not valid TOML.
     """
     try:
         with open(path, "rb") as file:
@@ -162,17 +156,17 @@ def read_toml(path: str | Path) -> dict[str, object]:
     if len(raw) > FILE_BYTES_MAX:
         raise ConfigError("config file", str(path), f"must be at most {FILE_BYTES_MAX} bytes")
     try:
-        return tomllib.loads(raw.decode("utf-8-sig"))  # editors on Windows begin with a BOM
+        return tomllib.loads(raw.decode("utf-8-sig"))  # Windows editors may write a BOM
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError("config file", str(path), f"is not valid TOML: {error}") from error
 
 
 def render_toml(values: Mapping[str, object]) -> str:
-    """Returns plain nested values as TOML text that `read_toml` gives back.
+    """Serialize nested plain values as TOML that `read_toml` can read back.
 
     Args:
-        values: Strings, numbers, booleans, lists of these, mappings, and lists of mappings. `None`
-            is left out, since TOML has no such value.
+        values: Strings, numbers, booleans, lists of these, mappings, and lists of mappings. None
+            values are omitted, because TOML has no null.
     """
     lines: list[str] = []
     _render_table(lines, "", values)
@@ -183,7 +177,7 @@ def render_toml(values: Mapping[str, object]) -> str:
 
 
 class _Text(str):
-    """A value that came as text (environment, command line) and is parsed by the field's type."""
+    """A string from the environment or the command line, to be parsed by the field's type."""
 
     __slots__ = ()
 
@@ -192,7 +186,7 @@ def _merge(into: dict[str, Any], new: Mapping[str, Any]) -> None:
     for name, value in new.items():
         existing = into.get(name)
         if isinstance(existing, dict) and isinstance(value, _Text):
-            value = _parse_toml_value(value, name)  # an inline table changes what it names
+            value = _parse_toml_value(value, name)  # merge an inline table key by key
         if isinstance(existing, dict) and isinstance(value, Mapping):
             _merge(existing, value)
         elif isinstance(value, Mapping):
@@ -242,7 +236,7 @@ def _from_overrides(overrides: Mapping[str, object]) -> dict[str, Any]:
 
 
 class _UnknownError(ConfigError):
-    """There is no such key where it stands."""
+    """A key is unknown in the table in which it appears."""
 
     def __init__(self, field: str, value: object, rule: str, name: str) -> None:
         super().__init__(field, value, rule)
@@ -250,7 +244,7 @@ class _UnknownError(ConfigError):
 
 
 def find_key(cls: type[Any], name: str, at: str = "") -> str | None:
-    """Returns where in a record, and in those within, a key has its place; None if nowhere."""
+    """Return the dotted path of the nested setting called `name`, or None if there is none."""
     hints = typing.get_type_hints(cls)
     if at and name in hints:
         return _join(at, name)
@@ -361,7 +355,7 @@ def _convert_list(kind: Any, value: object, at: str) -> object:
 
 
 def _parse(kind: Any, text: str, at: str) -> object:
-    """Parses a value that came as text. `str(text)` drops the marker class."""
+    """Parse a string according to the field's type. `str(text)` drops the marker class."""
     plain = str(text).strip()
     origin = typing.get_origin(kind)
     if origin in (typing.Union, types.UnionType):
@@ -456,7 +450,7 @@ def _render_value(value: object) -> str:
         return _render_string(str(value))
     if isinstance(value, (list, tuple)):
         return "[" + ", ".join(_render_value(item) for item in value) + "]"
-    raise TypeError(f"TOML has no form for {type(value).__name__}")
+    raise TypeError(f"cannot write a value of type {type(value).__name__} as TOML")
 
 
 def _render_string(text: str) -> str:

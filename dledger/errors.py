@@ -1,10 +1,10 @@
-"""The one tree of errors, and for each whether the failed operation may still take effect.
+"""The exception hierarchy, rooted at `DLedgerError`.
 
-`definite` answers: is it certain that the operation did not and will not take effect? It is
-`False` unless we know. The client's retry rule, the CLI's exit code and the checkers' verdicts all
-read this attribute. `retryable` says that the same request may succeed later or elsewhere.
+Every error states whether the failed operation may still take effect (`definite`) and whether a
+retry may succeed (`retryable`). The client's retry policy, the CLI's exit code and the consistency
+checkers all rely on `definite`.
 
-Exceptions keep facts as attributes and end their text with what to do, where anything can be done.
+Errors expose their details as attributes. Where there is a remedy, the message ends with it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,14 @@ from dledger.codes import ResponseCode
 
 
 class DLedgerError(Exception):
-    """Root of all errors of this project."""
+    """Base class of all dledger errors.
+
+    Attributes:
+        definite: True if the operation certainly did not and will not take effect. False if the
+            outcome is unknown.
+        retryable: True if the same request may succeed later or on another server.
+        response_code: The code with which a server reports this error.
+    """
 
     definite: ClassVar[bool] = False
     retryable: ClassVar[bool] = False
@@ -25,7 +32,13 @@ class DLedgerError(Exception):
 
 
 class ConfigError(DLedgerError):
-    """A configuration value is missing, unknown or breaks a rule."""
+    """A setting is missing, unknown or invalid.
+
+    Attributes:
+        field: The setting's name.
+        value: The rejected value.
+        rule: The rule that the value violates.
+    """
 
     definite = True
 
@@ -40,21 +53,21 @@ class ConfigError(DLedgerError):
 
 
 class ProtocolError(DLedgerError):
-    """Bytes that break the remoting or Raft protocol."""
+    """A violation of the remoting or Raft protocol."""
 
 
 class LocalProtocolError(ProtocolError):
-    """We would have broken the protocol: a bug or a misuse of the API. Nothing was sent."""
+    """A bug or misuse of the API would have violated the protocol. Nothing was sent."""
 
     definite = True
 
 
 class RemoteProtocolError(ProtocolError):
-    """The peer broke the protocol. Its connection is closed."""
+    """The peer violated the protocol, and its connection is closed."""
 
 
 class FrameTooLargeError(RemoteProtocolError):
-    """A frame announces more bytes than the limit. Nothing was allocated for it."""
+    """A frame's declared size exceeds the limit. No memory was allocated for the frame."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(f"frame of {size_bytes} bytes exceeds the limit of {limit_bytes}")
@@ -63,9 +76,9 @@ class FrameTooLargeError(RemoteProtocolError):
 
 
 class MalformedBodyError(RemoteProtocolError):
-    """The frame is whole but its body is not what the request or response should carry.
+    """A complete frame has a body that is invalid for its request or response.
 
-    The request had no effect and the connection stays.
+    The request had no effect, and the connection stays open.
     """
 
     definite = True
@@ -76,24 +89,26 @@ class MalformedBodyError(RemoteProtocolError):
 
 
 class StoreError(DLedgerError):
-    """The local disk or what lies on it."""
+    """Base class of errors of the local disk and the data on it."""
 
 
 class OffsetOutOfRangeError(StoreError):
-    """A read outside what is stored."""
+    """A read requested an offset outside the stored range."""
 
     definite = True
     response_code = ResponseCode.PULL_OFFSET_MOVED
 
     def __init__(self, requested: int, offset_min: int, offset_max: int) -> None:
-        super().__init__(f"offset {requested} lies outside [{offset_min}, {offset_max})")
+        super().__init__(
+            f"offset {requested} is outside the stored range [{offset_min}, {offset_max})"
+        )
         self.requested = requested
         self.offset_min = offset_min
         self.offset_max = offset_max
 
 
 class Corruption(Enum):
-    """Why a record is not what was written."""
+    """The kind of damage found in a stored record."""
 
     TRUNCATED_HEADER = "truncated header"
     TRUNCATED_BODY = "truncated body"
@@ -105,7 +120,7 @@ class Corruption(Enum):
 
 
 class CorruptRecordError(StoreError):
-    """A stored record fails its checks and valid ones follow it: corruption, not a torn tail.
+    """A stored record is damaged, and the damage is not a torn write at the end of the log.
 
     The replica refuses to serve. Its log must be rebuilt from its peers.
     """
@@ -121,19 +136,19 @@ class CorruptRecordError(StoreError):
 
 
 class StoreClosedError(StoreError):
-    """The store was closed; nothing was written."""
+    """The store is closed. Nothing was written."""
 
     definite = True
 
 
 class DataDirectoryLockedError(StoreError):
-    """Another process uses this data directory."""
+    """Another process is using the data directory."""
 
     definite = True
 
 
 class DiskFullError(StoreError):
-    """No space left. Nothing was written; reads go on; writes resume when there is space."""
+    """The disk is full. Nothing was written. Reads continue; writes resume once there is space."""
 
     definite = True
     retryable = True
@@ -141,14 +156,14 @@ class DiskFullError(StoreError):
 
 
 class DiskFailureError(StoreError):
-    """A write or sync failed. After that nothing is assumed: the replica stops."""
+    """A write or sync failed. The state of the disk is unknown, so the replica stops."""
 
 
 # --- replication --------------------------------------------------------------------------------
 
 
 class ReplicationError(DLedgerError):
-    """A proposal to the Raft group did not come back as committed."""
+    """Base class of Raft errors, such as a proposal that was not confirmed as committed."""
 
     response_code = ResponseCode.SERVICE_NOT_AVAILABLE
 
@@ -166,7 +181,7 @@ class NotLeaderError(ReplicationError):
 
 
 class ProposalRejectedError(ReplicationError):
-    """The proposal was refused or its place in the log was taken by another entry."""
+    """The proposal was rejected, or another entry was committed at its log index."""
 
     definite = True
     retryable = True
@@ -174,7 +189,7 @@ class ProposalRejectedError(ReplicationError):
 
 
 class TransferFailedError(ReplicationError):
-    """The leadership was not handed over: no follower was ready. The leader goes on."""
+    """Leadership was not transferred because no follower was ready. The leader is unchanged."""
 
     definite = True
     retryable = True
@@ -182,33 +197,33 @@ class TransferFailedError(ReplicationError):
 
 
 class ChangeRefusedError(ReplicationError):
-    """The group's configuration stays as it is; the text says why."""
+    """A membership change was rejected. The message gives the reason."""
 
     definite = True
     response_code = ResponseCode.NO_PERMISSION
 
 
 class PeerRefusedError(ReplicationError):
-    """A replica does not talk to this one, at least not yet."""
+    """Another replica rejected this replica's connection, possibly only temporarily."""
 
     definite = True
     retryable = True
 
 
 class ReplicaRemovedError(ReplicationError):
-    """This replica does not belong to its group any more. It has stopped taking part."""
+    """This replica was removed from its broker group and has stopped participating."""
 
     definite = True
 
 
 class ReplicaReplacedError(ReplicationError):
-    """This replica's data directory is not the one it had. It must be rebuilt from its peers."""
+    """This replica's data directory was replaced. The replica must be rebuilt from its peers."""
 
     definite = True
 
 
 class LeadershipLostError(ReplicationError):
-    """Leadership ended while the proposal was under way. It may still be committed."""
+    """Leadership was lost while the proposal was in flight. It may still be committed."""
 
     retryable = True
     response_code = ResponseCode.SYSTEM_ERROR
@@ -221,17 +236,17 @@ class CommitTimeoutError(ReplicationError):
     response_code = ResponseCode.SYSTEM_ERROR
 
 
-# --- what a request processor answers -----------------------------------------------------------
+# --- rejected requests --------------------------------------------------------------------------
 
 
 class RequestError(DLedgerError):
-    """A request that a broker or nameserver refuses. It had no effect."""
+    """Base class of errors with which a broker or nameserver rejects a request without effect."""
 
     definite = True
 
 
 class TopicNotFoundError(RequestError):
-    """The topic does not exist and may not be created."""
+    """The topic does not exist and cannot be created automatically."""
 
     response_code = ResponseCode.TOPIC_NOT_EXIST
 
@@ -243,19 +258,19 @@ class GroupNotFoundError(RequestError):
 
 
 class PermissionDeniedError(RequestError):
-    """The topic or group does not allow this."""
+    """The operation is not permitted on the topic or consumer group."""
 
     response_code = ResponseCode.NO_PERMISSION
 
 
 class MessageRejectedError(RequestError):
-    """A message is too large, badly named or badly formed."""
+    """A message is too large, has an invalid name or is malformed."""
 
     response_code = ResponseCode.MESSAGE_ILLEGAL
 
 
 class StaleSequenceError(RequestError):
-    """A producer's numbered messages come after later ones. This attempt stored nothing."""
+    """A send has a lower sequence number than the producer's stored sends. It stored nothing."""
 
     response_code = ResponseCode.MESSAGE_ILLEGAL
 
@@ -267,13 +282,13 @@ class InvalidParameterError(RequestError):
 
 
 class NotFoundError(RequestError):
-    """What was asked for does not exist."""
+    """The requested item does not exist."""
 
     response_code = ResponseCode.QUERY_NOT_FOUND
 
 
 class FlowControlError(RequestError):
-    """A limit of the server is reached; the text names it. Try again later."""
+    """The server reached the limit named in the message. Try again later."""
 
     retryable = True
     response_code = ResponseCode.SYSTEM_BUSY
@@ -283,14 +298,14 @@ class FlowControlError(RequestError):
 
 
 class ClientError(DLedgerError):
-    """A failure seen by a producer, consumer or admin client."""
+    """Base class of errors raised by producers, consumers and admin clients."""
 
 
 class ClientClosedError(ClientError):
-    """The client was closed, or never started.
+    """The client is closed or was never started.
 
-    `definite` here is an instance fact: `False` if it was closed while it was at work, so that a
-    request may still take effect; otherwise nothing was sent.
+    `definite` is set per instance. It is False if the client was closed with a request in flight,
+    which may still take effect. Otherwise nothing was sent.
     """
 
     definite = True
@@ -308,37 +323,41 @@ class RouteNotFoundError(ClientError):
 
 
 class ConnectFailedError(ClientError):
-    """No connection could be made. Nothing was sent."""
+    """No connection could be established. Nothing was sent."""
 
     definite = True
     retryable = True
 
 
 class NotAdmittedError(ConnectFailedError):
-    """A server does not let this client in, for its user, its certificate or the server's own.
+    """Authentication failed: the credentials, or the client's or server's certificate, are invalid.
 
-    Nothing was sent. Trying again changes nothing.
+    Nothing was sent, and retrying does not help.
     """
 
     retryable = False
 
 
 class ConnectionLostError(ClientError):
-    """The connection broke after the request was written. It may have taken effect."""
+    """The connection was lost after the request was written. The request may have taken effect."""
 
     retryable = True
 
 
 class RequestTimeoutError(ClientError):
-    """No answer within the deadline. The request may have taken effect."""
+    """No response arrived before the deadline. The request may have taken effect."""
 
     retryable = True
 
 
 class BrokerResponseError(ClientError):
-    """A server answered with a code other than success.
+    """A server responded with an error code.
 
-    `definite` here is an instance fact: `True` if the server refused before any effect.
+    Attributes:
+        code: The response code.
+        remark: The server's explanation.
+        address: The server's address, or empty if unknown.
+        definite: True if the server rejected the request before it had any effect.
     """
 
     def __init__(self, code: int, remark: str, *, address: str = "", definite: bool = True) -> None:
@@ -354,19 +373,19 @@ class BrokerResponseError(ClientError):
 
 
 class NotPermittedError(BrokerResponseError, PermissionDeniedError):
-    """A server refused because the client's user lacks a right, or a topic or group forbids it."""
+    """The user lacks a permission, or the topic or consumer group forbids the operation."""
 
 
 class TooLateToRecallError(BrokerResponseError, NotFoundError):
-    """A delayed message does not wait any more: it was delivered, or recalled before."""
+    """A delayed message cannot be recalled because it was already delivered or recalled."""
 
 
 class PartlyDoneError(ClientError):
-    """A change was made in some places and not in others. Making it again does no harm.
+    """A change succeeded in some broker groups or queues and failed in others. Retrying is safe.
 
     Attributes:
-        done: Where it was made.
-        failures: Why it was not made in the others.
+        done: Names of the targets in which the change succeeded.
+        failures: The error of each remaining target, by name.
     """
 
     def __init__(self, done: Sequence[str], failures: Mapping[str, DLedgerError]) -> None:
@@ -377,19 +396,23 @@ class PartlyDoneError(ClientError):
 
 
 class ReceiptHandleError(ClientError):
-    """A popped message is not out by this handle any more.
+    """The receipt handle of a popped message is no longer valid.
 
-    `definite` here is an instance fact: `False` if that may come from an earlier attempt.
+    `definite` is set per instance. It is False if an earlier attempt of the same operation may have
+    invalidated the handle.
     """
 
     definite = True
 
 
 class SendFailedError(ClientError):
-    """A send gave up after one or more attempts; the last attempt's error is its `__cause__`.
+    """A send failed after one or more attempts. `__cause__` is the last attempt's error.
 
-    `definite` here is an instance fact: `True` if every attempt was refused or never left, so that
-    the message is certainly not stored and never will be; `False` if one may still take effect.
+    Attributes:
+        attempts: Total number of attempts.
+        outcome_unknown_attempts: Number of attempts that may have stored the message.
+        definite: True if every attempt was rejected or never sent, so the message is not stored and
+            never will be. False if an attempt may still take effect.
     """
 
     retryable = True
@@ -403,13 +426,13 @@ class SendFailedError(ClientError):
 
 
 class InvariantError(DLedgerError):
-    """Our own code is wrong. Caught nowhere; it ends the process."""
+    """An internal invariant was violated: a bug in dledger. Never caught; it ends the process."""
 
 
 def invariant(condition: object, text: str, **values: object) -> None:
-    """Raises `InvariantError` unless the condition holds. Never compiled out.
+    """Raise `InvariantError` unless the condition holds. Unlike `assert`, this ignores `-O`.
 
-    For what cannot happen if our code is right; never for input from the wire or the disk.
+    Use it only to detect bugs, never to validate input from the network or the disk.
     """
     if not condition:
         facts = " ".join(f"{name}={value!r}" for name, value in values.items())

@@ -1,4 +1,4 @@
-"""Escapes untrusted text for terminals and logs.
+"""Escaping of untrusted text for terminals and logs.
 
 Control characters can drive a terminal or forge a log line. Bidirectional overrides and Unicode
 line separators can change how the surrounding text reads.
@@ -15,15 +15,15 @@ _TEXT: Final = {code: escape for code, escape in _LINE.items() if chr(code) not 
 
 
 def escape_text(text: str) -> str:
-    """Escapes unsafe characters, except newlines and tabs."""
+    """Escape unsafe characters, except newlines and tabs."""
     return text.translate(_TEXT)
 
 
 def escape_line(text: str) -> str:
-    """Escapes unsafe characters, including newlines and tabs."""
+    """Escape unsafe characters, including newlines and tabs."""
     return text.translate(_LINE)
 
 
 def escape_json(document: str) -> str:
-    """Escapes unsafe characters in a one-line JSON document without changing its value."""
+    """Escape unsafe characters in a one-line JSON document without changing its value."""
     return document.translate(_JSON)

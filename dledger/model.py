@@ -1,4 +1,4 @@
-"""Vocabulary shared by every layer: names and small immutable records.
+"""Enumerations and small immutable records shared by clients and servers.
 
 Source: the RocketMQ domain model.
 """
@@ -14,8 +14,13 @@ import msgspec
 class MessageQueue(NamedTuple):
     """One queue of a topic in one broker group.
 
-    The field order is the sort order that every client of a group must share, or two consumers
-    take the same queue.
+    The field order defines the sort order. All members of a consumer group must sort queues
+    identically, or two members would be assigned the same queue.
+
+    Attributes:
+        topic: The topic's name.
+        broker_name: The broker group that stores the queue.
+        queue_id: The queue's number within that broker group, from 0.
     """
 
     topic: str
@@ -24,12 +29,18 @@ class MessageQueue(NamedTuple):
 
 
 class TopicConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """A topic as one broker group holds it.
+    """Settings of a topic in one broker group.
 
     Attributes:
-        topic_id: Never used again after a deletion.
-        read_queue_goal: What `read_queue_count` comes to once the queues above are consumed; 0 if
-            it stays.
+        name: The topic's name.
+        topic_id: Assigned by the broker, and never reused after the topic is deleted.
+        read_queue_count: Number of queues that consumers read.
+        write_queue_count: Number of queues that producers write.
+        permission: 2 for write, 4 for read, 6 for both.
+        topic_flags, order, filter_type: RocketMQ's `topicSysFlag`, `order` and `topicFilterType`.
+        attributes: Additional settings by name, such as quotas.
+        read_queue_goal: The value to which `read_queue_count` drops once the removed queues have
+            been consumed, or 0 if no reduction is pending.
     """
 
     name: str
@@ -45,7 +56,17 @@ class TopicConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """A subscription (consumer) group."""
+    """Settings of a consumer group (a subscription group, in RocketMQ's terms).
+
+    Attributes:
+        name: The consumer group's name.
+        consume_enable: Whether the group may consume.
+        consume_broadcast_enable: Whether the group may use the broadcasting model.
+        retry_queue_count: Number of queues in the group's retry topic.
+        retry_max: Number of redeliveries before a message is dead-lettered.
+        notify_consumer_ids_changed_enable: Whether brokers notify members of membership changes.
+        attributes: Additional settings by name, such as quotas.
+    """
 
     name: str
     consume_enable: bool = True
@@ -60,7 +81,7 @@ class GroupConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueueUnit(NamedTuple):
-    """One ConsumeQueue unit: where a message lies, how long it is, what its tag hashes to."""
+    """One ConsumeQueue entry: a message's physical offset, size and tag hash."""
 
     physical_offset: int
     size_bytes: int
@@ -68,7 +89,11 @@ class QueueUnit(NamedTuple):
 
 
 class ConsumeFrom(Enum):
-    """Where a group without a committed offset begins."""
+    """Initial offset of a consumer group in a queue for which it has no committed offset.
+
+    `LATEST` is the end of the queue and `EARLIEST` the oldest retained message. `TIMESTAMP` is the
+    first message stored at or after a configured time.
+    """
 
     LATEST = "CONSUME_FROM_LAST_OFFSET"
     EARLIEST = "CONSUME_FROM_FIRST_OFFSET"
@@ -76,14 +101,22 @@ class ConsumeFrom(Enum):
 
 
 class MessageModel(Enum):
-    """How the members of a group share a topic."""
+    """Distribution of a topic's messages within a consumer group.
+
+    With `CLUSTERING`, each message goes to one member. With `BROADCASTING`, every member receives
+    every message.
+    """
 
     CLUSTERING = "CLUSTERING"
     BROADCASTING = "BROADCASTING"
 
 
 class SendStatus(Enum):
-    """How far a message had come when the broker answered. We answer only when committed."""
+    """Durability of a message when the broker responded.
+
+    dledger responds only after the commit, always with `SEND_OK`. The other values come from Apache
+    RocketMQ brokers.
+    """
 
     SEND_OK = "SEND_OK"
     FLUSH_DISK_TIMEOUT = "FLUSH_DISK_TIMEOUT"
@@ -92,7 +125,7 @@ class SendStatus(Enum):
 
 
 class PullStatus(Enum):
-    """What a pull found."""
+    """Outcome of a pull."""
 
     FOUND = "FOUND"
     NO_NEW_MESSAGE = "NO_NEW_MSG"
@@ -101,7 +134,7 @@ class PullStatus(Enum):
 
 
 class Role(Enum):
-    """A replica's part in its Raft group."""
+    """A replica's role in its Raft group."""
 
     LEADER = "leader"
     FOLLOWER = "follower"

@@ -1,16 +1,17 @@
-"""Traces and measurements by OpenTelemetry, through its API alone: `dledger-mq[opentelemetry]`.
+"""OpenTelemetry traces and metrics for the clients. Install `dledger-mq[opentelemetry]`.
 
     from dledger import opentelemetry
 
-    opentelemetry.instrument()  # all clients that are made from now on
+    opentelemetry.instrument()  # applies to all clients created afterwards
 
-`opentelemetry-instrument python service.py` does that by itself. For single clients there are the
-hooks of an `OpenTelemetry`. Without an SDK nothing is recorded.
+`opentelemetry-instrument python service.py` makes this call automatically. To instrument a single
+client, pass it the hooks of an `OpenTelemetry` object. This module uses only the OpenTelemetry API,
+so nothing is recorded without an SDK.
 
-A trace travels as RocketMQ's Java agent has it: the propagator's fields (`traceparent`, …) as
-properties of those names, for clients of the remoting protocol, and the value of `traceparent` as
-TRACE_CONTEXT, which is what clients of 5.x send and get. Names as of the semantic conventions for
-messaging 1.44.
+Context propagation is compatible with RocketMQ's Java agent. For remoting clients, each propagator
+field (such as `traceparent`) becomes a message property of the same name. For 5.x clients,
+`traceparent` is also stored as TRACE_CONTEXT. Names follow version 1.44 of the semantic conventions
+for messaging.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ from dledger.net.addresses import split_address
 _NAME: Final = "dledger"
 _SCHEMA: Final = "https://opentelemetry.io/schemas/1.44.0"
 _TRACEPARENT: Final = "traceparent"
-# What the message's own names, its key, and brokers that have it come again want to add.
+# Property space reserved for the property names, the unique key, and the properties that brokers
+# add on redelivery.
 _SPARE_BYTES: Final = 1024
 _DELAYS: Final = (
     Property.DELAY,
@@ -44,12 +46,17 @@ _DELAYS: Final = (
     Property.TIMER_DELAY_MS,
     Property.TIMER_DELIVER_MS,
 )
-_DIGITS_END: Final = 18  # of numbers of which two surely fit 64 bits
+_DIGITS_END: Final = 18  # the sum of two shorter numbers fits in 64 bits
 _Attributes = dict[str, AttributeValue]
 
 
 class OpenTelemetry:
-    """Hooks for clients: `Producer(hooks=[it.sending])`, `PushConsumer(hooks=[it.handling])`."""
+    """Client hooks that record spans and metrics.
+
+    telemetry = OpenTelemetry()
+    Producer("shop", hooks=[telemetry.sending])
+    PushConsumer("billing", subscriptions={"orders": "*"}, hooks=[telemetry.handling])
+    """
 
     def __init__(
         self,
@@ -58,13 +65,14 @@ class OpenTelemetry:
         meter_provider: MeterProvider | None = None,
         continues_trace: bool = True,
     ) -> None:
-        """Asks the API for what it needs.
+        """Create the tracer and the metric instruments.
 
         Args:
-            tracer_provider, meter_provider: By default the global ones.
-            continues_trace: The span of a handler is a child of the one that sent its message,
-                unless another one is active around it or it has several messages. With `False` it
-                begins a trace of its own. It has a link to the sender's in either case.
+            tracer_provider, meter_provider: Default to the global providers.
+            continues_trace: If true, a handler's span is a child of the span that sent the message,
+                unless another span is active or the handler receives several messages. If false,
+                the handler does not join the sender's trace. In both cases its span links to the
+                sender's span.
         """
         self._tracer = trace.get_tracer(_NAME, "", tracer_provider, _SCHEMA)
         self._continues_trace = continues_trace
@@ -76,7 +84,10 @@ class OpenTelemetry:
 
     @contextmanager
     def sending(self, work: Outgoing) -> Iterator[None]:
-        """Has one span for a send, and one for each message of a batch; puts them into messages."""
+        """Record a span for a send and inject the trace context into its messages.
+
+        A batch also gets one span per message.
+        """
         is_batch = len(work.messages) != 1
         attributes = _describe("send", [message.topic for message in work.messages])
         attributes["messaging.client.id"] = work.client_id
@@ -103,7 +114,7 @@ class OpenTelemetry:
 
     @contextmanager
     def handling(self, work: Incoming) -> Iterator[None]:
-        """Has a span around a handler, or one for messages that are handed out without one."""
+        """Record a `process` span around a handler, or a `receive` span if there is no handler."""
         operation = "process" if work.has_handler else "receive"
         attributes = _describe(operation, [message.topic for message in work.messages])
         attributes["messaging.client.id"] = work.client_id
@@ -125,17 +136,17 @@ class OpenTelemetry:
         )
         with ExitStack() as stack:
             stack.enter_context(self._measured(span, attributes, duration))
-            if parent is not None:  # with its baggage
+            if parent is not None:  # attach the sender's baggage as well
                 stack.enter_context(_attached(parent))
             stack.enter_context(trace.use_span(span, record_exception=False))
             yield
             for message in work.messages:
-                if message.rejection is not None:  # by `nack`
+                if message.rejection is not None:  # set by `nack`
                     span.set_attribute("error.type", "nack")
                     span.set_status(trace.StatusCode.ERROR, _text(message.rejection.reason))
 
     def _create(self, work: Outgoing) -> list[Link]:
-        """Has a span for each message of a batch; returns links to them."""
+        """Record a span for each message of a batch, and return links to these spans."""
         links: list[Link] = []
         messages: list[Message] = []
         for message in work.messages:
@@ -152,7 +163,7 @@ class OpenTelemetry:
     def _measured(
         self, span: Span, attributes: _Attributes, duration: metrics.Histogram
     ) -> Iterator[None]:
-        """Ends a span with its block, and says how long that took and how it ended."""
+        """End the span when the block exits, recording the duration and any error."""
         began = time.perf_counter()
         few = _few(attributes)
         try:
@@ -174,7 +185,7 @@ def instrument(
     meter_provider: MeterProvider | None = None,
     continues_trace: bool = True,
 ) -> None:
-    """Has all clients that are made from now on write spans. Arguments as `OpenTelemetry`."""
+    """Instrument all clients created after this call. See `OpenTelemetry` for the arguments."""
     hooks = OpenTelemetry(
         tracer_provider=tracer_provider,
         meter_provider=meter_provider,
@@ -186,16 +197,16 @@ def instrument(
 
 
 def uninstrument() -> None:
-    """Undoes `instrument`, for clients that are made from now on."""
+    """Stop instrumenting new clients. Existing clients keep their hooks."""
     EVERYWHERE.send = tuple(hook for hook in EVERYWHERE.send if not _is_ours(hook))
     EVERYWHERE.handle = tuple(hook for hook in EVERYWHERE.handle if not _is_ours(hook))
 
 
 class Instrumentor:
-    """What `opentelemetry-instrument` looks for in installed packages."""
+    """Entry point for `opentelemetry-instrument`."""
 
     def instrument(self, **options: object) -> None:
-        """Has all clients write spans."""
+        """Instrument all clients created after this call."""
         tracers, meters = options.get("tracer_provider"), options.get("meter_provider")
         instrument(
             tracer_provider=tracers if isinstance(tracers, TracerProvider) else None,
@@ -203,14 +214,17 @@ class Instrumentor:
         )
 
     def uninstrument(self, **_options: object) -> None:
-        """Undoes that."""
+        """Stop instrumenting new clients."""
         uninstrument()
 
 
 def context_of(message: ReceivedMessage) -> Context:
-    """Returns the context in which a message was sent, for spans of one's own around a loop's body.
+    """Return the trace context in which a message was sent.
 
-    `with tracer.start_as_current_span("bill", context=context_of(message)): …`
+    Use it to create your own span in a consumer loop:
+
+        with tracer.start_as_current_span("bill", context=context_of(message)):
+            ...
     """
     carrier: Mapping[str, str] = message.properties
     if _TRACEPARENT not in carrier and Property.TRACE_CONTEXT in carrier:
@@ -218,7 +232,7 @@ def context_of(message: ReceivedMessage) -> Context:
     return propagate.extract(carrier, Context())
 
 
-# --- inside ---------------------------------------------------------------------------------------
+# --- internals ------------------------------------------------------------------------------------
 
 
 def _is_ours(hook: object) -> bool:
@@ -244,7 +258,7 @@ def _attached(context: Context) -> Iterator[None]:
 
 
 def _with_context(message: Message, span: Span) -> Message:
-    """Returns the message with a span's context, unless it has one, or no room for it."""
+    """Add the span's context to a message, unless it already has a context or lacks space."""
     own = message.properties
     if _TRACEPARENT in own or Property.TRACE_CONTEXT in own:
         return message
@@ -268,13 +282,13 @@ def _size(properties: Mapping[str, str]) -> int:
 
 
 def _name(operation: str, attributes: _Attributes) -> str:
-    """Returns a span's name; topics that are made for one client are left out."""
+    """Return a span name, omitting generated topics such as retry topics."""
     topic = str(attributes.get("messaging.destination.name", ""))
     return f"{operation} {topic}" if topic and "%" not in topic else operation
 
 
 def _describe(operation: str, topics: Sequence[str]) -> _Attributes:
-    """Returns what all spans of an operation say."""
+    """Return the attributes common to all spans of an operation."""
     attributes: _Attributes = {
         "messaging.system": "rocketmq",
         "messaging.operation.name": operation,
@@ -289,7 +303,7 @@ def _describe(operation: str, topics: Sequence[str]) -> _Attributes:
 
 
 def _describe_message(message: Message | ReceivedMessage) -> _Attributes:
-    """Returns what the span of a single message says of it."""
+    """Return the span attributes of a single message."""
     own = message.properties
     attributes: _Attributes = {}
     kind = "normal"
@@ -321,24 +335,24 @@ def _describe_message(message: Message | ReceivedMessage) -> _Attributes:
 
 
 def _number(message: Message | ReceivedMessage, name: str) -> int:
-    """Returns the number in a property; 0 if it is none that an exporter takes."""
+    """Return a property as an integer, or 0 if it is missing, malformed or too large."""
     text = str(message.properties.get(name, ""))
     return int(text) if text.isdecimal() and len(text) < _DIGITS_END else 0
 
 
 def _keys(message: Message | ReceivedMessage) -> list[str]:
-    """Returns a message's keys, also if they are not what they should be: others refuse that."""
+    """Return a message's keys as strings. Tolerate invalid keys, which the producer rejects."""
     keys: object = message.keys
     return [_text(key) for key in keys] if isinstance(keys, (list, tuple)) else [_text(keys)]
 
 
 def _text(value: object) -> str:
-    """Returns what every exporter takes: half a character would cost it all spans beside."""
+    """Convert to valid Unicode. A lone surrogate would make an exporter drop its whole batch."""
     return str(value).encode(errors="replace").decode()
 
 
 def _place(offset_message_id: str) -> _Attributes:
-    """Returns where a message was stored."""
+    """Return the server address attributes encoded in an offset message id."""
     try:
         host, port, _ = parse_offset_message_id(offset_message_id.partition(",")[0])
     except (InvalidParameterError, ValueError):
@@ -347,7 +361,7 @@ def _place(offset_message_id: str) -> _Attributes:
 
 
 def _few(attributes: _Attributes) -> _Attributes:
-    """Returns the attributes of measurements: those with few values."""
+    """Return the low-cardinality attributes, for use in metrics."""
     names = (
         "messaging.system",
         "messaging.operation.name",

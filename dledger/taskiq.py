@@ -1,4 +1,4 @@
-"""A broker for Taskiq: `dledger-mq[taskiq]`.
+"""A Taskiq broker backed by dledger. Install `dledger-mq[taskiq]`.
 
     from dledger.taskiq import DLedgerBroker
 
@@ -9,8 +9,9 @@
 
     await resize.kicker().with_labels(delay=3600).kiq("cat.png")  # waits in the broker
 
-A task is out to one worker for as long as that lives, however long it takes, and goes to another
-one soon after its death. What it has been acknowledged for, the brokers have on a majority's disks.
+A worker renews its lease on a task for as long as the task runs. If the worker dies, the lease
+expires and another worker receives the task. Confirmed sends and acknowledgements are on the disks
+of a majority of replicas.
 """
 
 from __future__ import annotations
@@ -44,11 +45,13 @@ _HEARTBEAT_S: Final = 10.0
 
 
 class DLedgerBroker(AsyncBroker):
-    """Sends tasks to a topic and receives them from there.
+    """Taskiq broker that sends and receives tasks through one topic.
 
-    Labels: `delay` (seconds until a worker gets the task, up to 45 days) and `priority` (from 0,
-    for topics with priorities). Taskiq's `SmartRetryMiddleware` sets `delay` by itself: what is to
-    be tried again waits in the broker as well.
+    Two task labels are supported:
+
+    * `delay`: seconds until a worker receives the task, up to 45 days. Taskiq's
+      `SmartRetryMiddleware` sets this label, so retries also wait in the broker.
+    * `priority`: 0 or higher, for topics with priorities.
     """
 
     def __init__(
@@ -62,24 +65,25 @@ class DLedgerBroker(AsyncBroker):
         access_key: str | None = None,
         secret_key: str | None = None,
     ) -> None:
-        """Connects to nothing.
+        """Validate the arguments without connecting.
 
         Args:
             nameserver, tls, access_key, secret_key: As for `AsyncProducer`.
-            queue_name: The topic, and the group of its workers.
-            lease_s: How soon the tasks of a worker that died go to others. A worker whose loop is
-                blocked for longer counts as dead.
-            prefetch: How many tasks a worker takes at once, 1 to 32. With more than one, short
-                tasks are quicker, and may wait behind long ones while other workers are idle.
+            queue_name: Name of both the topic and the workers' consumer group.
+            lease_s: Time after which a dead worker's tasks go to other workers, 1 to 86,400. A
+                worker whose event loop is blocked for longer counts as dead.
+            prefetch: Number of tasks that a worker receives at once, 1 to 32. Higher values speed
+                up short tasks, but a task may then wait behind a long task while other workers are
+                idle.
 
         Raises:
-            ConfigError: A number makes no sense.
+            ConfigError: `lease_s` or `prefetch` is out of range.
         """
         super().__init__()
         if not 1 <= prefetch <= COUNT_MAX:
-            raise ConfigError("prefetch", prefetch, f"must be in 1..{COUNT_MAX}")
+            raise ConfigError("prefetch", prefetch, f"must be from 1 to {COUNT_MAX}")
         if not 1 <= lease_s <= 86_400:
-            raise ConfigError("lease_s", lease_s, "must be in 1..86400")
+            raise ConfigError("lease_s", lease_s, "must be from 1 to 86400")
         self.queue_name = queue_name
         self._lease_s = lease_s
         self._prefetch = prefetch
@@ -94,15 +98,15 @@ class DLedgerBroker(AsyncBroker):
         self._holds = Holds(lease_s)
         self._opening = asyncio.Lock()
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------
 
     async def startup(self) -> None:
-        """Makes the broker ready; it may be started again after `shutdown`."""
-        await self._sender()  # first: handlers of this event may send tasks
+        """Start the broker. It may be started again after `shutdown`."""
+        await self._sender()  # first, because startup event handlers may send tasks
         await super().startup()
 
     async def shutdown(self) -> None:
-        """Gives back tasks that have not ended, and disconnects."""
+        """Release unfinished tasks for redelivery, and disconnect."""
         try:
             await super().shutdown()
         finally:
@@ -110,7 +114,7 @@ class DLedgerBroker(AsyncBroker):
             if consumer is not None:
                 await self._holds.close(_CLOSE_S)
                 await consumer.close()
-            self._opening = asyncio.Lock()  # the next start may be on another loop
+            self._opening = asyncio.Lock()  # a restart may use another event loop
             producer, self._producer = self._producer, None
             if producer is not None:
                 await producer.close()
@@ -118,14 +122,15 @@ class DLedgerBroker(AsyncBroker):
     # --- sending ------------------------------------------------------------------------------
 
     async def kick(self, message: BrokerMessage) -> None:
-        """Sends a task; on return a majority has it.
+        """Send a task and return once a majority of replicas has stored it.
 
         Raises:
-            DLedgerError: As `AsyncProducer.send`.
+            DLedgerError: As for `AsyncProducer.send`.
         """
         labels = message.labels
         delay, priority = labels.get("delay"), labels.get("priority")
-        # By this key `dledger message` finds it; a key has no spaces.
+        # The task id becomes a key, so `dledger message` can find the task. Keys cannot contain
+        # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
         producer = await self._sender()
         await producer.send(
@@ -145,7 +150,7 @@ class DLedgerBroker(AsyncBroker):
     # --- receiving ----------------------------------------------------------------------------
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
-        """Yields tasks. Several receivers of a process share them."""
+        """Yield tasks. Concurrent listeners in one process share a consumer."""
         consumer = await self._receiver()
         failures = 0
         while consumer is self._consumer:
@@ -158,7 +163,9 @@ class DLedgerBroker(AsyncBroker):
                 if is_lasting(error):
                     raise
                 failures += 1
-                logger.info("tasks have to wait queue=%s error=%s", self.queue_name, error)
+                logger.info(
+                    "receiving tasks failed, retrying queue=%s error=%s", self.queue_name, error
+                )
                 await asyncio.sleep(backoff_s(failures, 0.05, _PAUSE_MAX_S))
                 continue
             holds = self._holds
@@ -169,16 +176,16 @@ class DLedgerBroker(AsyncBroker):
                     task = held.popleft()
                     yield AckableMessage(data=task.message.body, ack=_Ack(self, holds, task))
             finally:
-                for task in held:  # nobody has asked for these
+                for task in held:  # release the tasks that were never yielded
                     holds.end(task, Ending.AGAIN)
 
     async def _take(self, consumer: AsyncSimpleConsumer) -> list[ReceivedMessage]:
-        """Returns some messages, or none after a while."""
+        """Receive available messages. If there are none, wait and return an empty list."""
         taking = start_task(consumer.receive(self._prefetch, invisible_s=self._lease_s, wait_s=0))
         try:
             found = await asyncio.shield(taking)
         except asyncio.CancelledError:
-            taking.add_done_callback(partial(self._give_back, consumer))  # they are out already
+            taking.add_done_callback(partial(self._give_back, consumer))  # already leased
             raise
         if not found:
             await consumer.wait_messages()
@@ -209,13 +216,14 @@ class DLedgerBroker(AsyncBroker):
 
 
 class _Ack:
-    """Acknowledges a task when it is called.
+    """Callable that acknowledges one task.
 
-    If it never is (a middleware has failed, say) and nobody can any more, the task comes again.
-    Taskiq itself lets go of a task only when it has got the next one.
+    If this object is garbage-collected without being called (after a middleware failure, for
+    example), the task is redelivered. Taskiq drops its reference only when it receives the next
+    task.
 
-    Taskiq also acknowledges, without running it, a task that it cannot parse or does not know.
-    Such a task goes to the dead-letter queue, from where it can be replayed.
+    Taskiq also acknowledges unparsable and unknown tasks without running them. Such a task goes to
+    the dead-letter queue, from which it can be replayed.
     """
 
     def __init__(self, broker: AsyncBroker, holds: Holds, held: Held) -> None:
@@ -225,22 +233,22 @@ class _Ack:
         self._loop = asyncio.get_running_loop()
 
     async def __call__(self) -> None:
-        """Returns when the broker knows."""
+        """Acknowledge the task and wait for the broker's confirmation."""
         await self._holds.acknowledge(
             self._held, Ending.DONE if self._is_runnable() else Ending.DEAD
         )
 
     def _is_runnable(self) -> bool:
-        """Repeats the checks that Taskiq's receiver makes before it runs a task."""
+        """Repeat the checks that Taskiq's receiver makes before it runs a task."""
         try:
             task = self._broker.formatter.loads(self._held.message.body)
             task.parse_labels()
-        except Exception:  # Taskiq has logged it
+        except Exception:  # Taskiq has already logged the error
             return False
         return self._broker.find_task(task.task_name) is not None
 
     def __del__(self) -> None:
-        """Notes that nobody has the task any more. Any thread."""
+        """Stop renewing the lease of an unacknowledged task. Thread-safe."""
         if not self._held.is_ending:
             with contextlib.suppress(RuntimeError):  # the loop has been closed
                 self._loop.call_soon_threadsafe(self._holds.forget, self._held)

@@ -1,7 +1,7 @@
-"""Sizes and times as people write them: `72h`, `1 GB`, `64 MiB`. Pure.
+"""Parsing of sizes and durations with units, such as `72h`, `1 GB` and `64 MiB`.
 
-A field says by the end of its name in what it counts, so the same text sets `retention_hours` and
-`idle_timeout_s`. A size needs its whole unit: `1 G` could be either of two.
+The suffix of a field's name gives its unit, so the same text can set `retention_hours` or
+`idle_timeout_s`. A size needs a complete unit, because `1 G` could mean GB or GiB.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _BYTES: Final = {
     **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
     **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
 }
-# By the end of a field's name: the units it takes, how much of them is one, and an example.
+# Field name suffix, accepted units, the field's own unit in seconds or bytes, and an example.
 _KINDS: Final = (
     ("_ms", _SECONDS, 0.001, "500ms or 2s"),
     ("_s", _SECONDS, 1.0, "30s or 5min"),
@@ -33,16 +33,16 @@ _KINDS: Final = (
 
 
 def example(field: str) -> str:
-    """Returns how a quantity for a field may be written; empty if it is none."""
+    """Return example values for a field, or "" if the field is not a size or a duration."""
     return next((text for end, _, _, text in _KINDS if _ends(field, end)), "")
 
 
 def parse_quantity(field: str, text: str) -> float | None:
-    """Returns the number that a text means for a field, None if it is no quantity of its kind.
+    """Convert a quantity to the field's unit. Return None if it is invalid for the field.
 
     Args:
-        field: The field's name: `retention_hours`, `segment_bytes`, `pending_bytes_max`.
-        text: A number and its unit.
+        field: The field's name, such as `retention_hours` or `pending_bytes_max`.
+        text: A number followed by a unit.
     """
     found = _QUANTITY.fullmatch(text.strip())
     if found is None:

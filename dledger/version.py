@@ -1,4 +1,4 @@
-"""The version of this program. `pyproject.toml` takes it from here."""
+"""The package version, which `pyproject.toml` reads from here."""
 
 from typing import Final
 

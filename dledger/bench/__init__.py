@@ -1,6 +1,6 @@
-"""Loads that measure a cluster through the public client; see `dledger bench`.
+"""Workloads for `dledger bench`, which measure a cluster through the public client.
 
-`figures` turns times into numbers (pure), `sending` and `reading` make the loads.
+`send` and `consume` contain the workloads, `load` their parameters and `statistics` their results.
 """
 
 from dledger.bench.consume import end_to_end, fan_out, read_backlog, read_raw

@@ -1,4 +1,4 @@
-"""Loads that read."""
+"""Benchmark workloads that consume messages."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ _COMMIT_S = 0.1
 _PULL_COUNT = 2000
 _PULL_BYTES = 2 * 1024 * 1024
 _DRAIN_S = 30.0
-_RATE_MIN = 500  # messages/s below which a load is given up
+_RATE_MIN = 500  # messages per second below which a workload times out
 
 
 async def read_backlog(load: Load) -> Figures:
-    """One consumer reads what the topic holds, decoded, and commits every 100 ms.
+    """Measure one consumer that reads and decodes the backlog, committing every 100 ms.
 
-    Queues take turns, each with one pull under way.
+    All queues are read concurrently, each with one pull in flight.
     """
     read = size = 0
     config = PullConsumerConfig(pull_count_max=_PULL_COUNT, pull_bytes_max=_PULL_BYTES)
@@ -68,9 +68,9 @@ async def read_backlog(load: Load) -> Figures:
 
 
 async def read_raw(load: Load) -> Figures:
-    """Pulls what the topic holds and looks at nothing but the lengths of the answers.
+    """Measure pulling the backlog without decoding the messages.
 
-    The payload is the stored messages with their headers and properties.
+    The reported payload includes the stored messages' headers and properties.
     """
     read = size = 0
     async with AsyncAdmin(nameserver=load.nameserver) as admin:
@@ -103,14 +103,15 @@ async def read_raw(load: Load) -> Figures:
 async def pull_raw(
     client: RemotingClient, address: str, queue: MessageQueue, offset: int
 ) -> tuple[int, int]:
-    """Pulls once without waiting and looks at nothing but the bounds.
+    """Pull once, without long polling or decoding.
 
     Returns:
-        The bytes of the stored messages, and the offset to go on at: the same one at the end.
+        The size of the response body and the next offset. At the end of the queue, the offset is
+        unchanged.
 
     Raises:
-        RemoteProtocolError: The answer does not lead anywhere.
-        DLedgerError: There is none.
+        RemoteProtocolError: A successful response does not advance the offset.
+        DLedgerError: No response arrived.
     """
     header = PullMessageHeader(
         consumer_group=_GROUP,
@@ -127,12 +128,12 @@ async def pull_raw(
         return 0, offset
     next_offset = response.header(PullMessageResponse).next_begin_offset
     if next_offset <= offset:
-        raise RemoteProtocolError(f"a pull at {offset} goes on at the same place")
+        raise RemoteProtocolError(f"a pull at offset {offset} did not advance the offset")
     return len(response.body), next_offset
 
 
 async def end_to_end(load: Load) -> Figures:
-    """From when a message was due to be sent to the handler of a push consumer."""
+    """Measure the latency from a message's scheduled send time to a push consumer's handler."""
     latencies: list[float] = []
     clock = time.perf_counter
     done = asyncio.Event()
@@ -140,7 +141,7 @@ async def end_to_end(load: Load) -> Figures:
     async def handle(message: ReceivedMessage) -> None:
         due, blank, _ = message.body.partition(b" ")
         if not blank:
-            return  # left from another load
+            return  # left over from another workload
         latencies.append(clock() - float(due))
         if len(latencies) == load.messages:
             done.set()
@@ -156,7 +157,7 @@ async def end_to_end(load: Load) -> Figures:
     ):
         running = asyncio.create_task(consumer.run(handle))
         await consumer.wait_assigned()
-        # A group that is new begins at the end as it is now, also where it reads nothing yet.
+        # Commit now, so that the new group starts at the current end of every queue.
         await consumer.commit()
         started = clock()
 
@@ -177,11 +178,11 @@ async def end_to_end(load: Load) -> Figures:
 
 
 async def _until(done: asyncio.Event, tasks: list[asyncio.Task[None]], messages: int) -> None:
-    """Waits for the end of a load, or for the failure of one of its tasks; cancels them.
+    """Wait until the workload is done or a task fails, then cancel the tasks.
 
     Raises:
-        RequestTimeoutError: Not all messages came.
-        DLedgerError: Of the task that failed.
+        RequestTimeoutError: Not all messages arrived in time.
+        DLedgerError: A task failed with this error.
     """
     waiting = asyncio.create_task(done.wait())
     unfinished: set[asyncio.Task[Any]] = {waiting, *tasks}
@@ -194,7 +195,7 @@ async def _until(done: asyncio.Event, tasks: list[asyncio.Task[None]], messages:
                 return_when=asyncio.FIRST_COMPLETED,
             )
             if not ended:
-                raise RequestTimeoutError(f"not all of {messages} messages came in time")
+                raise RequestTimeoutError(f"not all of {messages} messages arrived in time")
             for task in ended:
                 task.result()
     finally:
@@ -204,9 +205,9 @@ async def _until(done: asyncio.Event, tasks: list[asyncio.Task[None]], messages:
 
 
 async def fan_out(load: Load) -> Figures:
-    """Several groups read at the end of the topic while it is written; their messages together.
+    """Measure the total rate of several consumer groups that tail a topic during writes.
 
-    All in this process: it measures the client as much as the cluster.
+    All clients run in this process, so the result depends on the client as much as on the cluster.
     """
     read = 0
     expected = load.messages * load.groups
@@ -218,7 +219,7 @@ async def fan_out(load: Load) -> Figures:
         while True:
             messages = await consumer.pull(queue, timeout_s=1.0)
             read += len(messages)
-            # Kept until the next ones come, those of so many readers would fill all caches.
+            # Free the messages now; otherwise this many readers would fill the CPU caches.
             del messages
             if read >= expected:
                 done.set()

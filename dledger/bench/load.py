@@ -1,7 +1,4 @@
-"""What is to be measured.
-
-Tasks of a load that run at a time.
-"""
+"""Parameters of a benchmark workload, and a helper that runs its tasks."""
 
 from __future__ import annotations
 
@@ -15,18 +12,18 @@ from dledger.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Load:
-    """A load on a cluster.
+    """Parameters of a benchmark workload.
 
     Attributes:
-        nameserver: `host:port`, several joined by `;`.
-        topic: Where messages go; made if it does not exist.
-        queues: Its queues, when it is made.
-        messages: How many are sent or read.
-        size_bytes: Of each body.
-        window: Messages under way at a time.
-        rate_per_s: Offered by loads that do not go as fast as they can.
-        batch: Messages in an explicit batch.
-        groups: Consumer groups that read the same messages.
+        nameserver: One `host:port`, or several joined by `;`.
+        topic: The topic to use. It is created if it does not exist.
+        queues: Number of queues, if the topic is created.
+        messages: Number of messages to send or read.
+        size_bytes: Size of each message body.
+        window: Maximum number of messages in flight.
+        rate_per_s: Send rate of the paced workloads.
+        batch: Number of messages in an explicit batch.
+        groups: Number of consumer groups in the fan-out workload.
     """
 
     nameserver: str
@@ -46,7 +43,7 @@ class Load:
 
 
 async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Awaits all of them; the first failure ends the others and is raised itself, not a group."""
+    """Run coroutines concurrently. The first error cancels the rest and is raised unwrapped."""
     try:
         async with asyncio.TaskGroup() as group:
             for work in works:

@@ -1,4 +1,4 @@
-"""Loads that send."""
+"""Benchmark workloads that send messages."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _GROUP = "dledger_bench_producer"
 
 
 async def prepare(load: Load) -> None:
-    """Makes the topic of a load if it does not exist.
+    """Create the workload's topic if it does not exist.
 
     Raises:
-        DLedgerError: No cluster answers.
+        DLedgerError: The cluster does not respond.
     """
     async with AsyncAdmin(nameserver=load.nameserver) as admin:
         if load.topic not in await admin.topics():
@@ -30,21 +30,21 @@ async def prepare(load: Load) -> None:
 
 
 def producer(load: Load) -> AsyncProducer:
-    """Returns a producer with as many messages under way as the load says.
+    """Return a producer whose in-flight limit matches the workload.
 
-    It does not compress: bodies of one letter would make large messages small ones.
+    Compression is off, because the repetitive bodies would shrink to almost nothing.
     """
     config = ProducerConfig(in_flight_max=max(load.window, load.batch), compress_min_bytes=0)
     return AsyncProducer(_GROUP, nameserver=load.nameserver, config=config)
 
 
 async def send(load: Load) -> Figures:
-    """As many tasks as the window is wide, each awaiting one message after the other."""
+    """Measure throughput with `load.window` tasks, each awaiting one send at a time."""
     return await _send_from_tasks("send", load, load.window)
 
 
 async def send_in_turn(load: Load) -> Figures:
-    """One message after the other: the latency of a single send."""
+    """Measure the latency of single sends, one at a time."""
     return await _send_from_tasks("latency", load, 1)
 
 
@@ -53,7 +53,7 @@ async def _send_from_tasks(case: str, load: Load, tasks: int) -> Figures:
     latencies: list[float] = []
     clock = time.perf_counter
     async with producer(load) as sender:
-        await sender.send(message)  # connects
+        await sender.send(message)  # connect before timing
 
         async def work(share: int) -> None:
             for _ in range(share):
@@ -69,7 +69,7 @@ async def _send_from_tasks(case: str, load: Load, tasks: int) -> Figures:
 
 
 async def send_batches(load: Load) -> Figures:
-    """Explicit batches, of which as many are under way as fit the window; at least two a queue."""
+    """Measure explicit batches, with enough in flight to fill the window, or two per queue."""
     messages = [Message(load.topic, b"x" * load.size_bytes) for _ in range(load.batch)]
     tasks = max(2 * load.queues, load.window // load.batch)
     left = max(1, load.messages // load.batch)
@@ -95,10 +95,10 @@ async def send_batches(load: Load) -> Figures:
 
 
 async def send_paced(load: Load) -> Figures:
-    """Messages at a steady rate, whether or not earlier ones are acknowledged.
+    """Measure latency at a fixed send rate, without waiting for earlier acknowledgements.
 
-    A latency begins when the message was due, so that a pause of the cluster is seen by every
-    message that it delays.
+    Latency counts from the scheduled send time, so a stall of the cluster shows in every message
+    that it delays.
     """
     message = Message(load.topic, b"x" * load.size_bytes)
     latencies: list[float] = []
@@ -108,7 +108,7 @@ async def send_paced(load: Load) -> Figures:
         await sender.send(message)
         started = clock()
 
-        # No future is kept: the collector's pauses for hundreds of thousands would be measured.
+        # Keep no futures: garbage collection of that many objects would distort the latency.
         def note(due: float, sent: asyncio.Future[SendResult]) -> None:
             failure = sent.exception()
             if failure is not None:
@@ -125,20 +125,20 @@ async def send_paced(load: Load) -> Figures:
 
 
 async def ticks(load: Load, started: float) -> AsyncIterator[float]:
-    """Yields when each message is due, not before that time; all that are due without a pause.
+    """Yield each message's scheduled send time, once that time has come.
 
     Args:
-        load: Its rate and number of messages count.
-        started: On the clock of `time.perf_counter`.
+        load: Supplies the rate and the number of messages.
+        started: The start time, from `time.perf_counter`.
     """
     for number in range(load.messages):
         due = started + number / load.rate_per_s
         pause = due - time.perf_counter()
         if pause > 0:
-            # Timers are no finer than this; a little early would be a little flattering.
+            # Timers are coarse, but sending early would understate the latency.
             await asyncio.sleep(pause)
         elif number % 64 == 0:
-            await asyncio.sleep(0)  # behind: let answers in
+            await asyncio.sleep(0)  # behind schedule: let the loop process responses
         yield due
 
 

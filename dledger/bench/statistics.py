@@ -1,4 +1,4 @@
-"""From counts and times to figures. Pure."""
+"""Throughput and latency statistics of a benchmark run. No I/O."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """Returns the value that this share of the values does not exceed (nearest rank).
+    """Return a percentile by the nearest-rank method.
 
     Args:
         ordered: At least one value, in ascending order.
-        share: Between 0 and 1.
+        share: The percentile as a fraction from 0 to 1.
     """
     rank = max(1, -(-len(ordered) * round(share * 10_000) // 10_000))
     return ordered[min(rank, len(ordered)) - 1]
@@ -19,13 +19,13 @@ def percentile(ordered: Sequence[float], share: float) -> float:
 
 @dataclass(frozen=True, kw_only=True)
 class Figures:
-    """What a load measured.
+    """Result of a benchmark workload.
 
     Attributes:
-        case: Its name.
-        messages, payload_bytes: How much went through.
-        seconds: In how long.
-        p50_ms, p99_ms, max_ms: Latency, where one was measured.
+        case: The workload's name.
+        messages, payload_bytes: Number and total size of the messages transferred.
+        seconds: The workload's duration.
+        p50_ms, p99_ms, max_ms: Latency statistics, or None if latency was not measured.
     """
 
     case: str
@@ -46,7 +46,7 @@ class Figures:
         seconds: float,
         latencies_s: Sequence[float] = (),
     ) -> Figures:
-        """Returns the figures of a load with its latencies in seconds, in any order."""
+        """Compute a workload's result. The latencies are in seconds and may be in any order."""
         if not latencies_s:
             return cls(case=case, messages=messages, payload_bytes=payload_bytes, seconds=seconds)
         ordered = sorted(latencies_s)
@@ -71,7 +71,7 @@ class Figures:
         return self.payload_bytes / self.seconds / 1e6 if self.seconds > 0 else 0.0
 
     def as_dict(self) -> dict[str, object]:
-        """Returns the figures for JSON; latencies only where they were measured."""
+        """Return the result as a JSON object, with latencies only if they were measured."""
         content: dict[str, object] = {
             "case": self.case,
             "messages": self.messages,

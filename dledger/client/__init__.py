@@ -1,7 +1,6 @@
-"""Producers, consumers and admin: what an application uses to talk to a cluster.
+"""The clients. Applications import them from `dledger`.
 
-Everything here is also exported by `dledger` itself. Decisions live in modules without I/O
-(`retry`, `leaders`, `routes`, `selection`, `topics`, `batching`, `rebalance`, `process_queue`,
-`filters`); the asyncio shells around them are `session`, `producer`, `pull_consumer`,
-`push_consumer` and `admin`; `sync` fronts these for programs without an event loop.
+`producer`, `consumer` and `admin` contain the asyncio clients. `cluster` contains the session that
+they share: routes, leader discovery and heartbeats. `sync` contains blocking wrappers for programs
+without an event loop.
 """

@@ -1,12 +1,12 @@
-"""Runs what a service consists of until it is told to end, and then brings it in order.
+"""Runner that starts a service's clients and shuts them down in the right order.
 
     app = AsyncApplication()
     producer = app.use(AsyncProducer("shop"))
     app.consume(AsyncPushConsumer("billing", subscriptions={"orders": "*"}), bill)
     asyncio.run(app.run())  # until SIGTERM or Ctrl-C
 
-The order of the end is what programs get wrong: first no more messages, then the handlers under way
-with all they need, then the offsets, and the producers, by which handlers send, at last.
+Shutdown stops fetching messages, waits for running handlers, and commits offsets. It closes the
+producers last, because handlers may still send.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ logger = logging.getLogger(__name__)
 
 C = TypeVar("C", bound=AsyncLifetime)
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-MOMENT_S: Final = 1.0  # for handlers that have had their time, to leave
+MOMENT_S: Final = 1.0  # grace period for handlers to exit after the drain timeout
 
 
 class AsyncApplication:
-    """Consumers with their handlers, and the clients that these use. Runs once."""
+    """A set of consumers, their handlers and the clients that they use. It can run only once."""
 
     def __init__(self) -> None:
         self._used: list[AsyncLifetime] = []
@@ -43,16 +43,16 @@ class AsyncApplication:
         return f"<AsyncApplication {self._consumers} {self._used}>"
 
     def use(self, client: C) -> C:
-        """Returns the client, which `run` starts before all consumers and closes after them."""
+        """Register a client and return it. It starts before the consumers and closes after them."""
         self._used.append(client)
         return client
 
     def consume(
         self, consumer: AsyncPushConsumer, handler: AsyncHandler, *, concurrency: int = 1
     ) -> None:
-        """Has a consumer, not started yet, hand its messages to a handler.
+        """Register a consumer that has not been started, with a handler for its messages.
 
-        Arguments and errors as `AsyncPushConsumer.run`.
+        See `AsyncPushConsumer.run` for the arguments and errors.
         """
         check_handler(handler, "the handler", awaits=True)
         self._consumers.append(consumer)
@@ -67,9 +67,9 @@ class AsyncApplication:
         wait_s: float = 1.0,
         concurrency: int = 1,
     ) -> None:
-        """Has a consumer hand over lists of messages; see `AsyncPushConsumer.run_batches`."""
+        """Register a consumer with a batch handler. See `AsyncPushConsumer.run_batches`."""
         check_handler(handler, "the handler", awaits=True)
-        consumer.batches(count_max, wait_s)  # which checks them
+        consumer.batches(count_max, wait_s)  # validates the arguments
         self._consumers.append(consumer)
         self._works.append(
             lambda: consumer.run_batches(
@@ -78,18 +78,18 @@ class AsyncApplication:
         )
 
     def stop(self) -> None:
-        """Has `run` end as after SIGTERM. Loop only."""
+        """Make `run` shut down as it does on SIGTERM. Call on the event loop."""
         self._stopping.set()
 
     async def run(self) -> None:
-        """Starts everything and runs it until SIGTERM, Ctrl-C, `stop`, or the end of all handlers.
+        """Start all clients and run until SIGTERM, Ctrl-C, `stop`, or all consumers finish.
 
-        Handlers under way then get `drain_timeout_s`; what is processed is committed, and what was
-        sent has its result. A second Ctrl-C ends the waiting.
+        On shutdown, running handlers get `drain_timeout_s` to finish. Processed offsets are
+        committed and pending sends complete. A second Ctrl-C aborts the wait.
 
         Raises:
-            BaseException: What ended a consumer: `SystemExit` of a handler, say. All others are
-                brought in order first. So they are if something cannot start.
+            BaseException: The exception that stopped a consumer, such as a handler's `SystemExit`,
+                or that prevented a client from starting. The other clients are shut down first.
         """
         with self._signals():
             async with contextlib.AsyncExitStack() as ends:
@@ -109,7 +109,7 @@ class AsyncApplication:
                 run.result()
 
     async def _wait(self) -> None:
-        """Waits for the reason to end."""
+        """Wait until a stop is requested, a consumer fails, or all consumers finish."""
         stopping = asyncio.create_task(self._stopping.wait())
         left = set(self._runs)
         try:
@@ -126,7 +126,7 @@ class AsyncApplication:
         results = await asyncio.gather(*closing, return_exceptions=True)
         if self._runs:
             _, late = await asyncio.wait(self._runs, timeout=MOMENT_S)
-            for run in late:  # its handlers have had their time
+            for run in late:  # the drain timeout has expired
                 run.cancel()
             if late:
                 await asyncio.wait(late, timeout=MOMENT_S)
@@ -136,7 +136,7 @@ class AsyncApplication:
 
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:
-        """Has signals end the application; other threads than the main one get none."""
+        """Install the shutdown signal handlers. This has no effect outside the main thread."""
         loop = asyncio.get_running_loop()
         me = asyncio.current_task()
         before = {number: signal.getsignal(number) for number in SIGNALS}
@@ -147,7 +147,7 @@ class AsyncApplication:
             if number == signal.SIGINT and self._stopping.is_set() and me is not None:
                 is_interrupted = True
                 me.cancel()
-            logger.info("application ends signal=%s", number.name)
+            logger.info("application stopping signal=%s", number.name)
             self._stopping.set()
 
         caught: list[signal.Signals] = []

@@ -1,7 +1,4 @@
-"""Settings of the clients: one frozen record per kind, checked when made.
-
-Arguments as people give them.
-"""
+"""Client settings, as frozen dataclasses validated on construction, and argument parsing."""
 
 from __future__ import annotations
 
@@ -21,13 +18,13 @@ NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
 
 
 def nameserver_addresses(given: str | Sequence[str] | None = None) -> tuple[str, ...]:
-    """Returns the nameservers to use: those given, else those of `DLEDGER_NAMESERVER`.
+    """Return the given nameserver addresses, or those in `DLEDGER_NAMESERVER` if None.
 
     Args:
-        given: `"host:port"`, several of them joined by `;` or `,`, or a sequence of them.
+        given: One `"host:port"`, several joined by `;` or `,`, or a sequence of them.
 
     Raises:
-        ConfigError: None is given and the variable is not set, or an address is not host:port.
+        ConfigError: No address is configured, or an address is not host:port.
     """
     if given is None:
         given = os.environ.get(NAMESERVER_VARIABLE, "")
@@ -42,26 +39,30 @@ def nameserver_addresses(given: str | Sequence[str] | None = None) -> tuple[str,
     for address in addresses:
         place = split_address(address)
         if place is None or place[1] == 0:
-            raise ConfigError("nameserver", address, "must be host:port with a port in 1..65535")
+            raise ConfigError(
+                "nameserver", address, ("must be host:port with a port from 1 to 65535")
+            )
     return addresses
 
 
 @dataclass(frozen=True, kw_only=True)
 class SessionConfig:
-    """How a client keeps in touch with nameservers and brokers.
+    """Settings for a client's connections to nameservers and brokers.
 
     Attributes:
-        connect_timeout_s: Limit of one connection attempt.
-        request_timeout_s: Limit of one ordinary request (not of a send or a long poll).
-        operation_timeout_s: Limit of an operation with all its retries, where a call has no
-            timeout of its own.
-        route_poll_s: How often known routes are asked for again without a reason to.
-        heartbeat_s: How often brokers are told that this client lives.
-        leader_poll_s: Pause between two rounds of asking a group's replicas who leads it, while
-            nobody does. It bounds what a fail-over costs beyond the election itself. The first
-            nine pauses are a third as long.
-        probe_timeout_s: Limit of one such question; a stopped process must not hold up the rest.
-        client_id: Identity towards brokers; made from host, process and chance when empty.
+        connect_timeout_s: Timeout of one connection attempt.
+        request_timeout_s: Timeout of one request, except sends and long polls.
+        operation_timeout_s: Timeout of an operation including retries, for calls that have no
+            timeout of their own.
+        route_poll_s: Interval between periodic route refreshes.
+        heartbeat_s: Interval between heartbeats to brokers.
+        leader_poll_s: Pause between rounds of leader probes while a broker group has no leader. It
+            bounds the failover time beyond the election itself. The first nine pauses are a third
+            as long.
+        probe_timeout_s: Timeout of one leader probe, so that a frozen replica cannot delay the
+            search.
+        client_id: The client's identity on brokers. If empty, it is generated from the host, the
+            process id and a random part.
     """
 
     connect_timeout_s: float = 3.0
@@ -74,7 +75,6 @@ class SessionConfig:
     client_id: str = ""
 
     def __post_init__(self) -> None:
-        """Checks every field."""
         for name in (
             "connect_timeout_s",
             "request_timeout_s",
@@ -85,34 +85,42 @@ class SessionConfig:
             "probe_timeout_s",
         ):
             _require(name, getattr(self, name), getattr(self, name) > 0, "must be above 0")
-        _require("client_id", self.client_id, len(self.client_id) <= 255, "at most 255 characters")
+        _require(
+            "client_id",
+            self.client_id,
+            len(self.client_id) <= 255,
+            ("must have at most 255 characters"),
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
 class ProducerConfig:
-    """How a producer sends.
+    """Settings of a producer.
 
     Attributes:
-        send_timeout_s: From the moment a message is under way to its result, all retries included.
-        attempt_timeout_s: Limit of one attempt; then its outcome is unknown and it is made again.
-        retry_unknown: Send again after an attempt of unknown outcome. `False` raises instead.
-        idempotent: Number the messages, so that a dledger broker stores each of them once however
-            often it is sent again. Other brokers ignore the numbers: there, and with `False`, an
-            attempt of unknown outcome may leave a duplicate with the same unique key, and the
-            result says so.
-        isolate_slow_groups: Leave a broker group that answered slowly, or not at all, alone for a
-            few seconds, if others take messages; for those without queue and key.
-        refusals_max: How often a message is tried elsewhere after a broker refused it for a reason
-            that may not hold elsewhere (no such topic, no permission, internal error).
-        in_flight_max, in_flight_bytes_max: Messages and bytes under way; others wait their turn.
-        waiting_max: Messages that may wait their turn; one more is refused.
-        batch_messages_max, batch_bytes_max: Bounds of one automatic batch.
-        batch_messages_min: Messages a batch should have before another queue gets one as well. If
-            the topic lies in several broker groups, which do not share processors: at most 32.
-        compress_min_bytes: Bodies from this size on are compressed and sent alone; 0: never.
-        message_bytes_max: Largest body accepted.
-        default_topic_queue_count: Queues of a topic that the first send creates.
-        trace: Write what was sent, when and how fast to RMQ_SYS_TRACE_TOPIC.
+        send_timeout_s: Timeout of a send including retries, from the moment the message is in
+            flight.
+        attempt_timeout_s: Timeout of one attempt, after which its outcome counts as unknown.
+        retry_unknown: Retry after an attempt with an unknown outcome. If false, raise instead.
+        idempotent: Add sequence numbers, so that a dledger broker deduplicates retries. If false,
+            or with other brokers, a retry after an unknown outcome may store a duplicate with the
+            same unique key; `SendResult.may_be_twice` reports this.
+        isolate_slow_groups: Avoid a slow or unresponsive broker group for a few seconds if others
+            are available. Applies only to messages without a queue or key.
+        refusals_max: Maximum number of retries on another queue after a rejection that may be
+            specific to one broker (unknown topic, no permission, internal error).
+        in_flight_max, in_flight_bytes_max: Maximum number and total size of messages in flight.
+            Further messages wait.
+        waiting_max: Maximum number of waiting messages. Further sends are rejected.
+        batch_messages_max, batch_bytes_max: Maximum message count and size of an automatic batch.
+        batch_messages_min: Target size of a batch before messages are spread to another queue.
+            Capped at 32 if the topic spans several broker groups, so that they work in parallel.
+        compress_min_bytes: Bodies of at least this size are compressed and not batched. 0 disables
+            compression.
+        message_bytes_max: Maximum size of a message body.
+        default_topic_queue_count: Number of queues of a topic created by the first send.
+        trace: Write a trace record of each send to RMQ_SYS_TRACE_TOPIC.
+        session: Connection settings.
     """
 
     send_timeout_s: float = 10.0
@@ -134,7 +142,6 @@ class ProducerConfig:
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
-        """Checks every field and what holds between them."""
         for name in (
             "send_timeout_s",
             "attempt_timeout_s",
@@ -152,23 +159,29 @@ class ProducerConfig:
             _require(name, getattr(self, name), getattr(self, name) >= 0, "must not be negative")
         for name in ("batch_bytes_max", "message_bytes_max"):
             value = getattr(self, name)
-            _require(name, value, value <= FRAME_BYTES_MAX // 2, "must fit a frame twice")
+            _require(
+                name,
+                value,
+                value <= FRAME_BYTES_MAX // 2,
+                (f"must be at most {FRAME_BYTES_MAX // 2}, half the frame size limit"),
+            )
         _require(
             "batch_bytes_max",
             self.batch_bytes_max,
             self.batch_bytes_max <= MESSAGE_BODY_BYTES_MAX,
-            f"brokers take at most {MESSAGE_BODY_BYTES_MAX} bytes",
+            f"must be at most {MESSAGE_BODY_BYTES_MAX}, the brokers' size limit",
         )
 
 
 @dataclass(frozen=True, kw_only=True)
 class PullConsumerConfig:
-    """How a pull consumer reads.
+    """Settings of a pull consumer.
 
     Attributes:
-        pull_count_max: Messages asked for at once unless a call says otherwise.
-        pull_bytes_max: Bytes asked for at once; one larger message still comes.
-        pull_timeout_s: How long a pull waits for messages unless a call says otherwise.
+        pull_count_max: Default maximum number of messages per pull.
+        pull_bytes_max: Maximum bytes per pull. A single larger message is still returned.
+        pull_timeout_s: Default time for which a pull waits for messages.
+        session: Connection settings.
     """
 
     pull_count_max: int = 256
@@ -177,20 +190,25 @@ class PullConsumerConfig:
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
-        """Checks every field."""
         _check_pull(self.pull_count_max, self.pull_bytes_max)
-        _require("pull_timeout_s", self.pull_timeout_s, self.pull_timeout_s >= 0, "not negative")
+        _require(
+            "pull_timeout_s",
+            self.pull_timeout_s,
+            self.pull_timeout_s >= 0,
+            ("must not be negative"),
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
 class SimpleConsumerConfig:
-    """How a simple consumer receives.
+    """Settings of a simple consumer.
 
     Attributes:
-        poll_s: How long a broker holds a question for messages; `receive` may wait for longer.
-        leader_wait_s: How long a group without a leader is waited for before others are asked.
-        receive_max: How many messages one `receive` may ask for; our brokers give up to 256 at a
-            time, Apache's no more than 32.
+        poll_s: Duration of one long poll on the broker. `receive` may poll several times.
+        leader_wait_s: How long to wait for a broker group without a leader before trying others.
+        receive_max: Maximum number of messages that one `receive` may request. dledger brokers
+            return up to 256 at a time, Apache's up to 32.
+        session: Connection settings.
     """
 
     poll_s: float = 15.0
@@ -199,43 +217,44 @@ class SimpleConsumerConfig:
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
-        """Checks every field."""
         for name in ("poll_s", "leader_wait_s", "receive_max"):
             _require(name, getattr(self, name), getattr(self, name) > 0, "must be above 0")
 
 
 @dataclass(frozen=True, kw_only=True)
 class PushConsumerConfig:
-    """How a push consumer reads, shares queues with its group, and commits.
+    """Settings of a push consumer: fetching, rebalancing, redelivery and offset commits.
 
     Attributes:
-        pull_count_max, pull_bytes_max: Bounds of one pull.
-        suspend_s: How long the broker holds a pull that finds nothing.
-        queue_messages_max, queue_bytes_max: Messages read but not yet processed, per queue; above
-            that the queue is not read.
-        commit_interval_s: How often processed offsets are committed.
-        rebalance_interval_s: How often queues are shared out without a reason to.
-        drain_timeout_s: How long `close` waits for handlers under way.
-        failed_messages: `broker`: a message whose handler failed goes back to the broker, comes
-            again after its delay levels and ends among the dead letters. `local`: it stays here
-            and holds the group's offset back until it succeeds.
-        reconsume_max: Failures after which a message is a dead letter; `None`: as the group says.
-        redelivery_min_s, redelivery_max_s: Pause before a message that stays here, by choice or
-            because its broker does not answer, comes again: doubled with every failure.
-        strategy: Who reads which queue: `AVG`, `AVG_BY_CIRCLE`, `CONSISTENT_HASH`, `MACHINE_ROOM`
-            or `CONFIG`; the same for all members of the group, and what belongs to it too.
-        strategy_virtual_nodes: `CONSISTENT_HASH` only: places of each member on the ring.
-        strategy_rooms: `MACHINE_ROOM` only: read the queues of brokers named `room@…`, of these
-            rooms.
-        strategy_queues: `CONFIG` only: the queues that this member reads; of the members only this
-            may differ.
-        consume_timestamp_ms: Where `ConsumeFrom.TIMESTAMP` begins, in ms since the epoch.
-        offset_directory: Where a broadcasting consumer keeps its offsets; `~/.dledger/offsets` if
-            empty.
-        trace: Write what was consumed, when and how fast to RMQ_SYS_TRACE_TOPIC.
-        lock_renew_s: Ordered only: how often locks are renewed.
-        lock_valid_s: Ordered only: how long an own lock counts after its renewal was asked for;
-            well below the 60 s after which brokers give it to another.
+        pull_count_max, pull_bytes_max: Maximum message count and size of one pull.
+        suspend_s: Duration of a long poll: how long the broker waits for new messages.
+        queue_messages_max, queue_bytes_max: Maximum count and size of fetched but unprocessed
+            messages per queue. Fetching from the queue pauses above either limit.
+        commit_interval_s: Interval between offset commits.
+        rebalance_interval_s: Interval between periodic rebalances.
+        drain_timeout_s: How long `close` waits for running handlers.
+        failed_messages: With `broker`, a failed message is sent back to the broker, redelivered
+            with increasing delays and finally dead-lettered. With `local`, the consumer redelivers
+            the message itself, and the committed offset does not pass it until it succeeds.
+        reconsume_max: Number of redeliveries before a message is dead-lettered. None uses the
+            consumer group's setting.
+        redelivery_min_s, redelivery_max_s: Range of the local redelivery delay, which doubles with
+            each failure. Used with `local`, and when the broker does not respond.
+        strategy: Queue assignment strategy: `AVG`, `AVG_BY_CIRCLE`, `CONSISTENT_HASH`,
+            `MACHINE_ROOM` or `CONFIG`. All members must use the same strategy and parameters,
+            except `strategy_queues`.
+        strategy_virtual_nodes: For `CONSISTENT_HASH`: positions on the ring per member.
+        strategy_rooms: For `MACHINE_ROOM`: the machine rooms to read. A broker group named `room@…`
+            is in the machine room `room`.
+        strategy_queues: For `CONFIG`: the queues that this member reads.
+        consume_timestamp_ms: Start time for `ConsumeFrom.TIMESTAMP`, in ms since the epoch.
+        offset_directory: Directory for a broadcasting consumer's offsets. Defaults to
+            `~/.dledger/offsets`.
+        trace: Write a trace record of each delivery to RMQ_SYS_TRACE_TOPIC.
+        lock_renew_s: For ordered consumers: interval between queue lock renewals.
+        lock_valid_s: For ordered consumers: how long a lock is trusted after its renewal was
+            requested. Must stay well below the 60 s after which brokers expire the lock.
+        session: Connection settings.
     """
 
     pull_count_max: int = 256
@@ -262,7 +281,6 @@ class PushConsumerConfig:
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
-        """Checks every field."""
         _check_pull(self.pull_count_max, self.pull_bytes_max)
         for name in (
             "suspend_s",
@@ -274,7 +292,12 @@ class PushConsumerConfig:
             "lock_renew_s",
         ):
             _require(name, getattr(self, name), getattr(self, name) > 0, "must be above 0")
-        _require("drain_timeout_s", self.drain_timeout_s, self.drain_timeout_s >= 0, "not negative")
+        _require(
+            "drain_timeout_s",
+            self.drain_timeout_s,
+            self.drain_timeout_s >= 0,
+            ("must not be negative"),
+        )
         _require(
             "redelivery_max_s",
             self.redelivery_max_s,
@@ -302,28 +325,32 @@ class PushConsumerConfig:
         known = f"must be one of {', '.join(STRATEGIES)}"
         _require("strategy", self.strategy, self.strategy in STRATEGIES, known)
         for strategy, name in (("MACHINE_ROOM", "strategy_rooms"), ("CONFIG", "strategy_queues")):
-            rule = f"goes with the strategy {strategy}, which needs it"
+            rule = f"must be set if and only if the strategy is {strategy}"
             given = bool(getattr(self, name))
             _require(name, getattr(self, name), given == (self.strategy == strategy), rule)
         _require(
             "strategy_virtual_nodes",
             self.strategy_virtual_nodes,
             0 < self.strategy_virtual_nodes <= 10_000,
-            "must be in 1..10000",
+            "must be from 1 to 10000",
         )
 
 
 @dataclass(frozen=True, kw_only=True)
 class AdminConfig:
-    """How an admin client works."""
+    """Settings of an admin client.
+
+    Attributes:
+        session: Connection settings.
+    """
 
     session: SessionConfig = field(default_factory=SessionConfig)
 
 
 def _check_pull(count_max: int, bytes_max: int) -> None:
-    _require("pull_count_max", count_max, 0 < count_max <= 10_000, "must be in 1..10000")
+    _require("pull_count_max", count_max, 0 < count_max <= 10_000, "must be from 1 to 10000")
     limit = FRAME_BYTES_MAX // 2
-    _require("pull_bytes_max", bytes_max, 0 < bytes_max <= limit, f"must be in 1..{limit}")
+    _require("pull_bytes_max", bytes_max, 0 < bytes_max <= limit, f"must be from 1 to {limit}")
 
 
 def _require(name: str, value: object, holds: bool, rule: str) -> None:
@@ -335,10 +362,10 @@ E = TypeVar("E", bound=Enum)
 
 
 def one_of(kind: type[E], given: E | str, name: str) -> E:
-    """Returns the member of an enumeration that an argument means: itself, or its name in any case.
+    """Convert an argument to an enum member. Accept a member, or its name or value in any case.
 
     Raises:
-        ConfigError: (definite) It is none; the text names them all.
+        ConfigError: (definite) The argument matches no member.
     """
     if isinstance(given, kind):
         return given

@@ -1,4 +1,4 @@
-"""Whose a client is: what it is given, else what the environment says."""
+"""Resolution of a client's credentials from its arguments or the environment."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ def client_credentials(
     secret_key: str | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> CredentialsSource | None:
-    """Returns whose connections are to be, for each new one; None: nobody's.
+    """Return a function that supplies credentials for each connection, or None if anonymous.
+
+    If neither key is given, use `DLEDGER_ACCESS_KEY` and `DLEDGER_SECRET_KEY`. If these are unset,
+    use the file named by `DLEDGER_CREDENTIALS`, which is read again for each connection. Two empty
+    strings select anonymous access regardless of the environment.
 
     Args:
-        access_key: The user's name; by default that of `DLEDGER_ACCESS_KEY`, or of the file that
-            `DLEDGER_CREDENTIALS` names, which is read again for each connection.
-        secret_key: His secret; by default `DLEDGER_SECRET_KEY`, or from the same file. Both empty:
-            nobody's, whatever the environment says.
-        environ: The environment; the process's own by default.
+        access_key: The user's name.
+        secret_key: The user's secret.
+        environ: The environment. Defaults to `os.environ`.
 
     Raises:
-        ConfigError: One of the two is missing, or the file cannot be used.
+        ConfigError: Only one of the keys is set, or the file is unreadable or invalid.
     """
     environ = os.environ if environ is None else environ
     if access_key == secret_key == "":

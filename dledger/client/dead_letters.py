@@ -1,4 +1,4 @@
-"""Where `ReplayTarget` was first released; programs import it from `dledger` now."""
+"""Compatibility import path for `ReplayTarget`. New code imports it from `dledger`."""
 
 from dledger.client.admin.dead_letters import ReplayTarget
 

@@ -1,8 +1,8 @@
-"""What a program hands to a client to be called: is it of the right kind, did it run, did it fail?
+"""Validation of application callbacks, and rate-limited logging of their failures.
 
-A function that is made by `async def`, or has a `yield` in it, does nothing when it is called: it
-returns something that would do the work. Whoever does not wait for that must not take the work for
-done, whatever hides it: a lambda, a `partial`, an object that can be called.
+Calling a coroutine function or a generator function does not run its body. A client that does not
+await the result must not treat the message as processed, even if the function is wrapped in a
+lambda, a `partial` or a callable object.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from dledger.message import ReceivedMessage
 
 logger = logging.getLogger(__name__)
 
-_TRACES = 10  # tracebacks in so many seconds; of the rest only their number is told
+_TRACES = 10  # tracebacks logged per interval; further failures are only counted
 _PAUSE_S = 1.0
-_ASYNC = "it is an async function: give it to the asynchronous client"
-_GENERATOR = "it has a `yield` in it, so that calling it does nothing"
+_ASYNC = "it is an async function: use the asynchronous client"
+_GENERATOR = "it contains `yield`, so calling it does not run its body"
 
 
 def check_handler(handler: object, what: str, *, awaits: bool) -> None:
-    """Refuses what would not run when it is called.
+    """Reject a callback whose body would not run when the client calls it.
 
     Args:
-        handler: What a program gave.
-        what: Its name in the error.
-        awaits: Whether the client waits for what it returns.
+        handler: The application's callback.
+        what: The callback's name in error messages.
+        awaits: Whether the client awaits the callback's result.
 
     Raises:
-        LocalProtocolError: (definite) Nothing has been called.
+        LocalProtocolError: (definite) The callback is unusable. It has not been called.
     """
     if not callable(handler):
         raise LocalProtocolError(f"{what} cannot be called: {handler!r}")
@@ -47,26 +47,26 @@ def check_handler(handler: object, what: str, *, awaits: bool) -> None:
 
 
 def check_ran(result: object, what: str) -> None:
-    """Refuses what a call returned if it shows that nothing has run.
+    """Check that a callback's return value is not an unstarted coroutine or generator.
 
     Raises:
-        LocalProtocolError: (definite) Nothing has run.
+        LocalProtocolError: (definite) The callback's body did not run.
     """
     if result is None:
         return
     if inspect.iscoroutine(result):
-        result.close()  # or Python warns later, elsewhere, that nobody waited for it
+        result.close()  # avoid a later "never awaited" warning
         raise LocalProtocolError(f"{what} did not run: {_ASYNC}")
     if inspect.isgenerator(result) and inspect.getgeneratorstate(result) == inspect.GEN_CREATED:
         raise LocalProtocolError(f"{what} did not run: {_GENERATOR}")
     if inspect.isasyncgen(result):
         raise LocalProtocolError(f"{what} did not run: {_GENERATOR}")
-    if inspect.isawaitable(result) and not asyncio.isfuture(result):  # futures run by themselves
+    if inspect.isawaitable(result) and not asyncio.isfuture(result):  # a future is already running
         raise LocalProtocolError(f"{what} did not run: {_ASYNC}")
 
 
 class FailureLog:
-    """Writes down the exceptions of handlers; of many in a short time, how many they were."""
+    """Rate-limited log of handler exceptions. Suppressed exceptions are counted."""
 
     def __init__(self, group: str) -> None:
         self._group = group
@@ -77,7 +77,7 @@ class FailureLog:
     def note(
         self, given: ReceivedMessage | Sequence[ReceivedMessage], error: BaseException
     ) -> None:
-        """Takes the exception that a handler left a message, or a batch, with. Any thread."""
+        """Log the exception that a handler raised for a message or a batch. Thread-safe."""
         message = given if isinstance(given, ReceivedMessage) else given[0]
         now = time.monotonic()
         if now >= self._due:
@@ -101,13 +101,13 @@ class FailureLog:
             f" batch_of={count}" if count > 1 else "",
             f" not_logged_before={silent}" if silent else "",
             "" if text == readable else f"\n{readable}",
-            # Half a character, which an exception may quote, is more than a log file can take.
+            # A lone surrogate in the exception's text cannot be encoded for a log file.
             exc_info=error if text == readable else None,
         )
 
 
 def _unwrapped(handler: object) -> object:
-    """Returns the function that is called in the end."""
+    """Return the function behind any `partial` or callable object."""
     while isinstance(handler, functools.partial):
         handler = handler.func
     if inspect.isroutine(handler) or inspect.isclass(handler):

@@ -1,7 +1,7 @@
-"""What programs have done around their messages: serializers, measurements, traces.
+"""Hooks that run around sends and message handlers, for serialization, metrics and tracing.
 
-A hook is a function that gets what is about to happen. What it does then is done before. With a
-`yield` in it, that is where it happens, and what follows is done afterwards:
+A hook is a function that receives an `Outgoing` or an `Incoming`. A plain function runs before the
+operation. In a generator function, the operation takes place at the `yield`:
 
     def measured(work: Incoming) -> Iterator[None]:
         began = time.perf_counter()
@@ -10,15 +10,15 @@ A hook is a function that gets what is about to happen. What it does then is don
         finally:
             SECONDS.observe(time.perf_counter() - began)
 
-It may as well return a context manager.
+A hook may also return a context manager.
 
-Several are entered in their order. One that takes a handler's exception for its own has the message
-count as processed. Without hooks all this costs nothing.
+Hooks are entered in the order given. If a hook suppresses a handler's exception, the message counts
+as processed. A client without hooks has no overhead.
 
-If a hook raises for several received messages, it runs again on each of them alone, with the
-original body. Only the messages for which it raises again have failed.
+If a hook raises for a batch of received messages, it runs again on each message separately, with
+the original body. Only the messages for which it raises again count as failed.
 
-Instrumentation adds hooks to `EVERYWHERE`: then all clients that are made later have them.
+Hooks added to `EVERYWHERE` apply to all clients created afterwards.
 """
 
 from __future__ import annotations
@@ -41,15 +41,16 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True, kw_only=True)
 class Outgoing:
-    """Messages that are about to be sent together: one, or those of a batch.
+    """Argument of a send hook: a message or a batch that is about to be sent.
 
     Attributes:
-        messages: As the program gave them. A hook puts others in their place, and does not change
-            these, which the program may send again.
+        messages: The application's messages. To change a message, replace it in this list. Do not
+            mutate it, because the application may send it again.
         group: The producer group.
-        client_id: The client's identity towards brokers.
-        is_half: Nobody sees the message before its transaction is committed.
-        results: One for each message once they are stored; none before that or after an error.
+        client_id: The client's identity on brokers.
+        is_half: Whether this is a half message, which is invisible until its transaction commits.
+        results: One result per message after a successful send. Empty before the send and after an
+            error.
     """
 
     messages: list[Message]
@@ -61,14 +62,15 @@ class Outgoing:
 
 @dataclass(slots=True, kw_only=True)
 class Incoming:
-    """Messages that are about to be processed: one, or those of a batch.
+    """Argument of a consumer hook: a message or a batch that is about to be processed.
 
     Attributes:
-        messages: A hook may change their bodies; if one comes again, it has its own once more.
+        messages: The received messages. A hook may change their bodies; a redelivered message has
+            its original body again.
         group: The consumer group.
-        client_id: The client's identity towards brokers.
-        has_handler: A handler runs within the hook. Otherwise the hook ends before the program
-            gets the messages: from a loop, `poll` or `receive`.
+        client_id: The client's identity on brokers.
+        has_handler: True if a handler runs inside the hook. False if the application gets the
+            messages from a loop, `poll` or `receive`; the hook then finishes first.
     """
 
     messages: Sequence[ReceivedMessage]
@@ -84,7 +86,12 @@ HandleHook = Callable[[Incoming], Around]
 
 @dataclass(slots=True)
 class Everywhere:
-    """Hooks that each client gets when it is made, before its own."""
+    """Global hooks. A client reads them when it is created and runs them before its own.
+
+    Attributes:
+        send: Hooks for producers.
+        handle: Hooks for consumers.
+    """
 
     send: tuple[SendHook, ...] = ()
     handle: tuple[HandleHook, ...] = ()
@@ -94,10 +101,10 @@ EVERYWHERE: Final = Everywhere()
 
 
 class Sends:
-    """The hooks of one producer: what is sent runs in them from the call to the result.
+    """Runner of one producer's hooks, which span each send from the call to the result.
 
-    Each send has a context of its own, a copy of the caller's: what its hooks set there is there
-    again when the result comes, and does not stay with the caller.
+    Each send runs its hooks in a copy of the caller's context. Context variables set by a hook are
+    still set when the result arrives, and do not leak to the caller.
     """
 
     def __init__(self, hooks: Sequence[SendHook], group: str) -> None:
@@ -105,7 +112,7 @@ class Sends:
         self._group = group
 
     def __bool__(self) -> bool:
-        """Whether there are any."""
+        """Return whether there are any hooks."""
         return bool(self._hooks)
 
     def begin(
@@ -116,13 +123,13 @@ class Sends:
         *,
         is_half: bool = False,
     ) -> list[Message]:
-        """Enters the hooks, which are left when the future is done, before anybody looks at it.
+        """Enter the hooks, and exit them when the future completes, before its waiters run.
 
         Returns:
-            What is to be sent.
+            The messages to send.
 
         Raises:
-            Exception: What a hook raises; nothing is to be sent then.
+            Exception: A hook raised. The messages must not be sent.
         """
         work = Outgoing(
             messages=list(messages), group=self._group, client_id=client_id, is_half=is_half
@@ -144,7 +151,7 @@ class Sends:
         raise MessageRejectedError("a hook refused the message")
 
     def _leave(self, stack: ExitStack, work: Outgoing, done: asyncio.Future[Any]) -> None:
-        """Leaves the hooks, which cannot change the outcome any more."""
+        """Exit the hooks. They can no longer change the outcome of the send."""
         error = asyncio.CancelledError() if done.cancelled() else done.exception()
         try:
             with stack:
@@ -159,7 +166,7 @@ class Sends:
 
 @contextmanager
 def around(hooks: Sequence[HandleHook], work: Incoming) -> Iterator[None]:
-    """Runs its block within hooks."""
+    """Run the `with` block inside the given hooks."""
     with ExitStack() as stack:
         for hook in hooks:
             stack.enter_context(_manager(hook(work)))
@@ -169,10 +176,10 @@ def around(hooks: Sequence[HandleHook], work: Incoming) -> Iterator[None]:
 def run_receive_hooks(
     hooks: Sequence[HandleHook], messages: Sequence[ReceivedMessage], group: str, client_id: str
 ) -> Iterator[tuple[ReceivedMessage, Exception | None]]:
-    """Runs hooks on messages that `receive` or `pull` is about to return.
+    """Run hooks on the messages that `receive` or `pull` is about to return.
 
     The hooks first run once on all messages. If that fails, the bodies are restored and the hooks
-    run on each message alone, as far as the caller iterates.
+    run on each message separately, as the caller iterates.
 
     Yields:
         Each message in order, with the exception that its hooks raised, or None.
@@ -197,11 +204,13 @@ def run_receive_hooks(
 
 
 def _manager(found: Around) -> AbstractContextManager[object]:
-    """Returns what a hook returned as a context manager."""
+    """Convert a hook's return value to a context manager."""
     if found is None:
         return nullcontext()
     if isinstance(found, Generator):
         return contextmanager(lambda: found)()
     if isinstance(found, AbstractContextManager):
         return found
-    raise LocalProtocolError(f"a hook returned {found!r}, which is no context manager")
+    raise LocalProtocolError(
+        f"a hook returned {found!r}: expected None, a generator or a context manager"
+    )

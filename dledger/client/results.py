@@ -1,4 +1,4 @@
-"""What clients return: small immutable records."""
+"""Immutable result types returned by the clients."""
 
 from __future__ import annotations
 
@@ -9,22 +9,24 @@ from dledger.model import MessageQueue, PullStatus, SendStatus
 
 
 class SendResult(msgspec.Struct, frozen=True, gc=False):
-    """A message that the cluster has stored.
+    """Result of a successful send.
 
     Attributes:
-        message_id: The message's unique key; duplicates of one send share it.
-        offset_message_id: Names the stored copy by replica address and physical offset.
-        queue: Where it was stored.
-        queue_offset: Its place there.
-        status: How far it had come; from a DLedger broker always `SEND_OK`: on a majority's disks.
-        outcome_unknown_attempts: Earlier attempts that were made without learning what became of
-            them. For information: see `may_be_twice`.
-        attempts: All attempts, this one included.
-        deduplicated: One of the earlier attempts had stored the message, and the broker noticed.
-        may_be_twice: An earlier attempt may have stored the message as well, because the broker
-            does not recognise repeated sends (not a dledger broker, or `idempotent` is off).
-            Otherwise the message is certainly there once.
-        recall_handle: Takes a delayed message back before its time; empty for others.
+        message_id: The message's unique key. Duplicates of a send share it.
+        offset_message_id: Id of the stored copy, made of a replica address and the physical offset.
+        queue: The queue that stores the message.
+        queue_offset: The message's offset in that queue.
+        status: Always `SEND_OK` from a dledger broker: a majority has the message on disk.
+        outcome_unknown_attempts: Number of earlier attempts with an unknown outcome. To detect
+            possible duplicates, use `may_be_twice`.
+        attempts: Total number of attempts, including the successful attempt.
+        deduplicated: Whether an earlier attempt had stored the message and the broker recognized
+            the retry.
+        may_be_twice: Whether an earlier attempt may have stored a duplicate. This is possible only
+            if `idempotent` is off or the broker is not a dledger broker. If false, the message is
+            stored exactly once.
+        recall_handle: Handle for recalling a delayed message before delivery. Empty for other
+            messages.
     """
 
     message_id: str
@@ -40,15 +42,15 @@ class SendResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class PullResult(msgspec.Struct, frozen=True):
-    """What one pull found.
+    """Result of one pull.
 
     Attributes:
-        status: Found, nothing new, nothing that matches the tags, or offset out of range.
-        messages: In queue order, already filtered by tag.
-        next_offset: Where to go on.
-        offset_min, offset_max: The queue's bounds, as the answering replica knew them.
-        suggested_broker_id: Which replica to ask next; 0 is the leader.
-        has_packed: Whether the bodies of some messages are still compressed.
+        status: Messages found, no new message, no matching message, or offset out of range.
+        messages: The messages in queue order, already filtered by tag.
+        next_offset: The offset for the next pull.
+        offset_min, offset_max: The queue's bounds on the responding replica.
+        suggested_broker_id: The replica for the next pull; 0 is the leader.
+        has_packed: Whether some message bodies are still compressed.
     """
 
     status: PullStatus
@@ -61,12 +63,15 @@ class PullResult(msgspec.Struct, frozen=True):
 
 
 class QueueProgress(msgspec.Struct, frozen=True):
-    """How far a group has come in one queue; lag in messages.
+    """A consumer group's progress in one queue.
 
     Attributes:
-        last_timestamp_ms: When the last message was stored that it has consumed.
-        waiting_since_ms: When the first one was stored that it has not; 0: there is none, or the
-            broker does not tell.
+        queue: The queue.
+        broker_offset: The offset that the next message in the queue will get.
+        consumer_offset: The group's committed offset.
+        last_timestamp_ms: Store time of the last consumed message.
+        waiting_since_ms: Store time of the first unconsumed message. 0 if there is none or the
+            broker does not report it.
     """
 
     queue: MessageQueue
@@ -77,12 +82,18 @@ class QueueProgress(msgspec.Struct, frozen=True):
 
     @property
     def lag(self) -> int:
-        """Messages not yet consumed and committed."""
+        """Number of messages after the committed offset."""
         return max(0, self.broker_offset - self.consumer_offset)
 
 
 class QueueBounds(msgspec.Struct, frozen=True):
-    """Offsets of one queue: first readable, and one past the last."""
+    """The range of offsets in one queue.
+
+    Attributes:
+        queue: The queue.
+        offset_min: The offset of the oldest retained message.
+        offset_max: The offset that the next message will get.
+    """
 
     queue: MessageQueue
     offset_min: int
@@ -91,7 +102,15 @@ class QueueBounds(msgspec.Struct, frozen=True):
 
 
 class TopicDescription(msgspec.Struct, frozen=True):
-    """A topic as one broker group holds it."""
+    """Summary of a topic in one broker group.
+
+    Attributes:
+        name: The topic's name.
+        broker_name: The broker group.
+        read_queue_count: Number of queues that consumers read.
+        write_queue_count: Number of queues that producers write.
+        permission: 2 for write, 4 for read, 6 for both.
+    """
 
     name: str
     broker_name: str
@@ -101,10 +120,16 @@ class TopicDescription(msgspec.Struct, frozen=True):
 
 
 class ProducerStatistics(msgspec.Struct, frozen=True):
-    """Counters of a producer since it was made, and its present load.
+    """A producer's cumulative counters and current load.
 
     Attributes:
-        hindrance: Why messages under way have to be tried again; "" if none has.
+        sent: Messages sent successfully.
+        failed: Messages whose send failed.
+        requests: Send requests made.
+        retries: Retries after failed attempts.
+        in_flight: Messages currently in flight.
+        waiting: Messages waiting for in-flight capacity.
+        hindrance: The error for which messages in flight are being retried, or "" if there is none.
     """
 
     sent: int

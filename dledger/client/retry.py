@@ -1,14 +1,14 @@
-"""What to do after a failed attempt: a pure rule over the error.
+"""Retry policy: the next step after a failed attempt. No I/O.
 
-An operation is a row of attempts. Each attempt ends in success, in a *definite* failure (it had
-and will have no effect) or in an *indefinite* one (it may still take effect: the connection broke
-after the bytes were written, no answer came, or the broker says that it does not know). Once one
-attempt was indefinite, the whole operation cannot be called failed any more.
+An attempt succeeds, fails *definitely* (it had and will have no effect) or has an *unknown
+outcome*. The outcome is unknown if the connection broke after the request was written, no response
+arrived, or the broker reported it as unknown. After one such attempt, the whole operation can no
+longer be reported as definitely failed.
 
 Source:
-    The retryable codes are those of RocketMQ's producer. We differ in the limit: as long as a
-    group has no leader, asking again is what ends a fail-over quickly, so those attempts are
-    limited by the deadline alone; refusals by a serving broker are limited by number.
+    The retryable codes are those of RocketMQ's producer, but the limits differ. While a broker
+    group has no leader, frequent retries shorten the failover, so only the deadline limits them.
+    Retries after a rejection by a serving broker are limited by count.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ NO_BUYER_ID = 204
 NOT_IN_CURRENT_UNIT = 205
 GO_AWAY = 1500
 
-# Attempts that may follow each other at once while a group's leader changes; later ones pause.
+# Number of attempts made without a pause during a leader change. Later attempts back off.
 AT_ONCE_MAX = 3
 
-# A serving broker refused; another queue or broker may not.
+# Rejections by a serving broker that another queue or broker might not repeat.
 REFUSED_HERE = frozenset(
     {
         ResponseCode.TOPIC_NOT_EXIST,
@@ -50,21 +50,21 @@ BUSY = frozenset({ResponseCode.SYSTEM_BUSY, ResponseCode.FLOW_CONTROL})
 
 
 class Step(Enum):
-    """What to do next."""
+    """The next step after a failed attempt."""
 
-    FIND_LEADER = "ask who leads, then again"
-    WAIT = "again at the same place after a pause"
-    ELSEWHERE = "again, if another place is left"
-    GIVE_UP = "tell the caller"
+    FIND_LEADER = "find the leader, then retry"
+    WAIT = "retry the same target after a pause"
+    ELSEWHERE = "retry another target, if one is left"
+    GIVE_UP = "raise the error to the caller"
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """How an attempt failed and what to do.
+    """Classification of a failed attempt.
 
     Attributes:
-        step: What to do.
-        definite: This attempt certainly had and will have no effect.
+        step: The next step.
+        definite: Whether the attempt certainly had and will have no effect.
     """
 
     step: Step
@@ -72,7 +72,7 @@ class Verdict:
 
 
 def judge(error: DLedgerError) -> Verdict:
-    """Returns what to do after an attempt ended with `error`. Deadlines are the caller's."""
+    """Classify the error of a failed attempt. The caller enforces deadlines."""
     match error:
         case NotAdmittedError():
             return Verdict(Step.GIVE_UP, definite=True)
@@ -84,7 +84,7 @@ def judge(error: DLedgerError) -> Verdict:
             return Verdict(Step.FIND_LEADER, error.definite)
         case BrokerResponseError(definite=False):
             return Verdict(Step.FIND_LEADER, definite=False)
-        case FlowControlError():  # our own: too much under way on that connection
+        case FlowControlError():  # raised locally: too many requests in flight
             return Verdict(Step.WAIT, definite=True)
         case BrokerResponseError() if error.code in BUSY:
             return Verdict(Step.WAIT, definite=True)
@@ -95,5 +95,5 @@ def judge(error: DLedgerError) -> Verdict:
 
 
 def backoff_s(failures: int, first_s: float = 0.01, most_s: float = 0.5) -> float:
-    """Returns the pause after that many failures in a row (1 for the first), doubling each time."""
+    """Return the exponential backoff after `failures` consecutive failures (1 or more)."""
     return min(most_s, first_s * 2.0 ** min(failures - 1, 30))

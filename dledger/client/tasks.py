@@ -1,4 +1,4 @@
-"""Tasks that nobody waits for, and calls that are made side by side."""
+"""Helpers for background tasks and concurrent calls."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _T = TypeVar("_T")
 async def side_by_side(
     calls: Sequence[Callable[[], Awaitable[_T]]],
 ) -> list[_T | DLedgerError]:
-    """Makes calls at the same time, a bounded number of them, and waits for all.
+    """Run calls concurrently, in chunks of bounded size, and wait for all of them.
 
     Returns:
-        What each returned, or the error of ours that it raised, in their order.
+        Each call's result or `DLedgerError`, in the order of `calls`.
 
     Raises:
-        BaseException: The first that is no error of ours.
+        BaseException: The first exception that is not a `DLedgerError`.
     """
     results: list[_T | DLedgerError] = []
     for start in range(0, len(calls), SIDE_BY_SIDE_MAX):
@@ -39,9 +39,9 @@ async def side_by_side(
 
 
 async def hurry(closing: asyncio.Task[None], disconnect: Callable[[], Awaitable[None]]) -> None:
-    """Waits for a client to close for a moment only; then disconnects it, which ends the rest.
+    """Wait briefly for a client to close, then disconnect it to abort the remaining work.
 
-    For when the loop ends, and whoever closed the client does not wait for that any more.
+    Used when the event loop is shutting down and the caller of `close` no longer waits.
     """
     await asyncio.wait({closing}, timeout=_IMPATIENT_S)
     if not closing.done():
@@ -50,31 +50,31 @@ async def hurry(closing: asyncio.Task[None], disconnect: Callable[[], Awaitable[
 
 
 class TaskSet:
-    """Background tasks of one owner: kept while they run, and logged if they fail. One loop."""
+    """Background tasks on one event loop, kept referenced while running and logged on failure."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Runs some work as a task of this name."""
+        """Run a coroutine as a named background task."""
         task = start_task(work, name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(log_failure)
 
     async def drain(self, timeout_s: float) -> None:
-        """Waits for all to end, at most so long; none is cancelled."""
+        """Wait up to `timeout_s` for all tasks to finish, without cancelling them."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
 
     def cancel(self) -> list[asyncio.Task[None]]:
-        """Cancels all; returns them, to be awaited."""
+        """Cancel all tasks and return them for the caller to await."""
         for task in self._tasks:
             task.cancel()
         return list(self._tasks)
 
 
 def log_failure(task: asyncio.Task[Any]) -> None:
-    """Logs what a task died of, if it did; as the callback for its end."""
+    """Log a task's exception, if any. For use as a done callback."""
     if not task.cancelled() and (error := task.exception()) is not None:
         logger.error("task failed name=%s", task.get_name(), exc_info=error)

@@ -1,8 +1,8 @@
-"""Message traces: who sent and who consumed what, when, and how long it took.
+"""RocketMQ message traces: records of each send and delivery, with time and duration.
 
-Producers and consumers with `trace=True` write records to RMQ_SYS_TRACE_TOPIC, as RocketMQ's
-clients do. Traces must never hold up what they are about: they gather in memory, leave in the
-background and are dropped when there are too many or the cluster does not take them.
+Producers and consumers with `trace=True` write the records to RMQ_SYS_TRACE_TOPIC, as RocketMQ's
+clients do. Tracing must never delay the traced operation. Records are buffered in memory and sent
+in the background; they are dropped if the buffer is full or the send fails.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ _GROUP: Final = "_INNER_TRACE_PRODUCER"
 
 
 class Handed(NamedTuple):
-    """A message that a consumer has in hand."""
+    """Trace id and start time of a delivery in progress."""
 
     request_id: str
     began_ms: int
 
 
 class Tracer:
-    """Gathers records of one client and sends them. Records may come from any thread."""
+    """Buffer and background sender of one client's trace records. Recording is thread-safe."""
 
     def __init__(self, session: ClientSession, group: str) -> None:
         self._session = session
@@ -67,17 +67,17 @@ class Tracer:
         self.dropped = 0
 
     def start(self) -> None:
-        """Begins to send. Needs the session to be started."""
+        """Start the background sender. The session must already be started."""
         if self._task is None:
             self._prefix = secrets.token_hex(8)
             self._task = start_task(self._run(), f"trace {self._group}")
 
     async def close(self) -> None:
-        """Sends what is left, for a moment, and ends."""
+        """Flush the remaining records for up to `CLOSE_S`, then stop."""
         task, self._task = self._task, None
         if task is None:
             return
-        self._closing.set()  # not cancelled: some may be on their way
+        self._closing.set()  # do not cancel: a batch may be in flight
         await asyncio.wait({task}, timeout=CLOSE_S)
         if not task.done():
             task.cancel()
@@ -86,12 +86,12 @@ class Tracer:
         if self.dropped:
             logger.warning("trace records dropped group=%s count=%d", self._group, self.dropped)
 
-    # --- what happens -------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------
 
     def sending(
         self, message: Message, message_id: str, future: asyncio.Future[SendResult]
     ) -> None:
-        """Notes a send once it is decided."""
+        """Record a send when its future completes."""
         began_ms, began = self._session.wall_ms(), self._session.now_ms()
 
         def decided(done: asyncio.Future[SendResult]) -> None:
@@ -119,7 +119,7 @@ class Tracer:
             future.add_done_callback(decided)
 
     def handed(self, message: ReceivedMessage) -> Handed:
-        """Notes that a message is handed to a handler."""
+        """Record that a message is being passed to a handler."""
         handed = Handed(f"{self._prefix}{next(self._numbers):016X}", self._session.now_ms())
         self._add(
             Delivering(
@@ -134,7 +134,7 @@ class Tracer:
         return handed
 
     def finished(self, handed: Handed, message: ReceivedMessage, *, success: bool) -> None:
-        """Notes that a handler is done with a message."""
+        """Record that a handler has finished with a message."""
         self._add(
             Delivered(
                 request_id=handed.request_id,
@@ -148,7 +148,7 @@ class Tracer:
             )
         )
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _add(self, record: Record) -> None:
         if len(self._records) >= RECORDS_MAX:
@@ -180,7 +180,7 @@ class Tracer:
         route = await self._session.route(TRACE_TOPIC)
         names = sorted({queue.broker_name for queue in route.publish_queues})
         if not names:
-            raise RouteNotFoundError(f"no broker takes {TRACE_TOPIC}")
+            raise RouteNotFoundError(f"topic {TRACE_TOPIC} has no writable queue")
         self._turn += 1
         header = SendMessageHeaderV2(
             producer_group=f"{_GROUP}-{self._group}"[:120],
@@ -195,7 +195,7 @@ class Tracer:
 
 
 def _keys(batch: Sequence[Record]) -> str:
-    """Returns the ids and keys by which the records are found again."""
+    """Return the message ids and keys under which a batch of records is indexed."""
     words: dict[str, None] = {}
     for record in batch:
         words.update(dict.fromkeys((record.message_id, *record.keys.split(" "))))

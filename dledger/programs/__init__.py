@@ -1,9 +1,9 @@
-"""Where the packages of the `dledger` command and of the servers lie, and how the command starts.
+"""Location of the server and CLI packages, and the entry point of the `dledger` command.
 
-A checkout has `broker`, `cli`, `jepsen_tests`, `nameserver` and `store` at its top. Applications
-have packages of such names, too, so the wheel has ours in this folder, where no import of theirs
-looks. Processes of our own have the folder first on their import path; in an application's process
-`dledger.testing.server_loader` loads what the embedded cluster needs under other names.
+A checkout has `broker`, `cli`, `jepsen_tests`, `nameserver` and `store` at the top level. These
+names could clash with an application's packages, so the wheel installs them in this directory, off
+the import path. dledger's own processes put the directory first on `sys.path`. In an application's
+process, `dledger.testing.server_loader` loads the packages under other names.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ HOME = _HERE if (_HERE / "cli").is_dir() else _HERE.parents[1]
 
 
 def main() -> None:
-    """Runs the `dledger` command, whatever packages the environment has beside ours."""
+    """Run the `dledger` command, with dledger's packages first on the import path."""
     sys.path.insert(0, str(HOME))
     import_module("cli.main").main()
 
 
 def find(name: str) -> ModuleSpec | None:
-    """Finds one of the packages for a program that imports it by its own name.
+    """Find one of the packages by its top-level name, for compatibility with released versions.
 
-    Released versions installed them at the top level. The wheel's `.pth` file (see `setup.py`)
-    has Python ask here, after everything else, for a package that nobody has.
+    The wheel's `.pth` file (see `setup.py`) makes Python call this function if no other finder has
+    the package.
     """
     return PathFinder.find_spec(name, [str(HOME)])

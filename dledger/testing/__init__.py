@@ -1,8 +1,8 @@
-"""A real cluster for the tests of applications: `LocalCluster`, `AsyncLocalCluster`.
+"""An in-process cluster for application tests: `LocalCluster` and `AsyncLocalCluster`.
 
-Needs the servers' packages, which come with the same distribution; nothing else of `dledger`
-imports them, and nothing imports this. Loaded when first used: the pytest plugin beside it is
-imported by every run of pytest, whether or not that needs a cluster.
+This is the only part of `dledger` that imports the server packages, which ship in the same
+distribution. Its names are imported on first use, because every pytest run loads the plugin in this
+package, even if no test needs a cluster.
 """
 
 from __future__ import annotations

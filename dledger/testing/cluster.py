@@ -1,4 +1,4 @@
-"""A cluster inside the test's process: the servers' real code, real sockets, temporary data.
+"""A cluster inside the test process, with the real servers, real sockets and temporary data.
 
     with LocalCluster(replicas=3) as cluster:
         with Producer("orders", nameserver=cluster.nameserver) as producer:
@@ -6,10 +6,10 @@
             cluster.kill_leader()
             producer.send(Message("orders", b"second"))
 
-Every replica and the nameserver run in threads of this process. So nothing is left running when
-the process ends, however it ends, and a start takes a fraction of a second. What differs from
-processes: a busy test takes the interpreter from the servers for moments, and the replicas' clocks
-are the test's. Not for measurements, and not for proving the servers (`dledger jepsen` does that).
+The replicas and the nameserver run in threads. They start in a fraction of a second and cannot
+outlive the process. They share the interpreter and the clock with the test, so a busy test can
+stall them briefly. Do not use this cluster for benchmarks or for verifying the servers; `dledger
+jepsen` does the latter.
 """
 
 from __future__ import annotations
@@ -42,12 +42,13 @@ GROUPS_MAX = 26
 READY_TIMEOUT_S = 15.0
 TEMPLATE_TOPIC = "TBW102"
 _POLL_S = 0.01
-# Where the application has not set up logging, Python would print the servers' warnings; a test
-# that kills and isolates replicas has nothing but warnings. Handlers of the application get them.
+# Without a handler, Python would print the servers' warnings, and fault tests produce many. The
+# application's own handlers still receive them.
 for _server in ("dledger.testing", "dledger.raft"):
     logging.getLogger(_server).addHandler(logging.NullHandler())
 
-# Quicker than the defaults: all replicas are on this machine. Slow enough for a busy test process.
+# Shorter timeouts than the defaults, because all replicas are local, but long enough for a busy
+# test process.
 _SETTINGS: dict[str, Any] = {
     "raft": {
         "heartbeat_ms": 40,
@@ -61,17 +62,17 @@ _SETTINGS: dict[str, Any] = {
 
 
 class Partition:
-    """Cut links; heals them at the end of a `with` block, or by `heal`."""
+    """An active network partition. It ends with `heal` or at the end of a `with` block."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
 
     def heal(self) -> None:
-        """Lets all replicas hear each other again."""
+        """Restore all links between replicas."""
         self._links.heal()
 
     def __enter__(self) -> Self:
-        """The links are cut already."""
+        """Return the partition, which is already in effect."""
         return self
 
     def __exit__(
@@ -80,14 +81,15 @@ class Partition:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Heals."""
+        """Heal the partition."""
         self.heal()
 
 
 class LocalCluster(Lifetime):
-    """A nameserver and broker groups, for the time of a `with` block. One thread at a time.
+    """A nameserver and broker groups in this process, with fault injection.
 
-    See `AsyncLocalCluster` for tests that run in an event loop.
+    Use it as a context manager, or call `start` and `close`. It is not thread-safe. For tests that
+    run in an event loop, use `AsyncLocalCluster`.
     """
 
     def __init__(
@@ -98,20 +100,23 @@ class LocalCluster(Lifetime):
         directory: str | Path | None = None,
         settings: Mapping[str, Any] | None = None,
     ) -> None:
-        """Checks the arguments; starts nothing.
+        """Validate the arguments without starting any server.
 
         Args:
-            replicas: Of each group: 1, 3 or 5.
-            groups: How many; or the number of replicas of each, which may differ.
-            directory: Where the temporary data directory is made; the system's by default.
-            settings: Keys of `broker.toml`, nested, over the ones for tests.
+            replicas: Number of replicas per broker group: 1, 3 or 5.
+            groups: Number of broker groups, or a sequence with each broker group's replica count.
+            directory: Parent of the temporary data directory. Defaults to the system's temporary
+                directory.
+            settings: Nested `broker.toml` settings, which override the test defaults.
 
         Raises:
-            InvalidParameterError: A number makes no sense.
+            InvalidParameterError: The number of replicas or broker groups is invalid.
         """
         sizes = [replicas] * groups if isinstance(groups, int) else list(groups)
         if not 1 <= len(sizes) <= GROUPS_MAX:
-            raise InvalidParameterError(f"groups must lie in 1..{GROUPS_MAX}, not {len(sizes)}")
+            raise InvalidParameterError(
+                f"invalid number of broker groups {len(sizes)}: expected 1 to {GROUPS_MAX}"
+            )
         for size in sizes:
             _check_size(size)
         self._sizes = sizes
@@ -125,7 +130,7 @@ class LocalCluster(Lifetime):
         self._admin: AsyncAdmin | None = None
         self._groups: dict[str, list[str]] = {}
         self._hosts: dict[str, ReplicaHost] = {}
-        self.interrupted = threading.Event()  # while it is set, no call waits
+        self.interrupted = threading.Event()  # while set, waiting calls raise InterruptedError
         self._absence = "the cluster does not run"
         self._left_behind: object = None
 
@@ -133,17 +138,17 @@ class LocalCluster(Lifetime):
         hosts = ", ".join(f"{name} {host.state.value}" for name, host in self._hosts.items())
         return f"<LocalCluster {hosts or 'closed'}>"
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Starts everything and waits until it serves. Nothing remains if this fails.
+        """Start all servers and wait until they serve. On failure, clean up everything.
 
         Raises:
-            TimeoutError: It does not serve in time.
-            DLedgerError: A server cannot start.
+            TimeoutError: The cluster did not become ready in time.
+            DLedgerError: A server could not start.
         """
         if self._home is not None:
-            raise LocalProtocolError("the cluster runs already")
+            raise LocalProtocolError("the cluster is already running")
         self._home = TemporaryHome(self._parent)
         atexit.register(self.close)
         forks.tell_in_child(self)
@@ -163,15 +168,15 @@ class LocalCluster(Lifetime):
             try:
                 self.close()
             except Exception as other:
-                error.add_note(f"and not everything was brought in order: {other!r}")
+                error.add_note(f"cleanup also failed: {other!r}")
             raise
 
     def close(self) -> None:
-        """Ends everything and deletes the data. Twice does nothing."""
+        """Stop all servers and delete their data. Calling this again has no effect."""
         if self._home is None:
             return
         atexit.unregister(self.close)
-        with contextlib.ExitStack() as ends:  # the last first, and each whatever becomes of others
+        with contextlib.ExitStack() as ends:  # runs in reverse order, even if a step fails
             ends.callback(self._forget)
             ends.callback(self._home.remove)
             ends.callback(self._ports.release)
@@ -181,15 +186,15 @@ class LocalCluster(Lifetime):
                 if self._admin is not None:
                     ends.callback(self._nameserver.run, self._admin.close())
             for host in self._hosts.values():
-                ends.callback(host.crash)  # its data goes away: there is nothing to bring in order
+                ends.callback(host.crash)  # no graceful stop needed: the data is deleted
 
     def forked(self) -> None:
-        """Leaves the servers to the parent, in a child that was forked from it."""
+        """Detach from the cluster in a forked child, leaving the servers to the parent."""
         if self._home is not None:
             atexit.unregister(self.close)
             let_go_of_servers(self._ports.taken, self._home.path)
             self._absence = "the cluster runs in the process that this one was forked from"
-            # Still referred to, so that nothing of it is finalized here.
+            # Keep references, so that the child does not finalize these objects.
             self._left_behind = (self._home, self._hosts, self._nameserver, self._admin)
             self._hosts = {}
             self._groups = {}
@@ -200,18 +205,18 @@ class LocalCluster(Lifetime):
         self._hosts.clear()
         self._home = self._nameserver = self._admin = None
 
-    # --- what there is ------------------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------------
 
     @property
     def nameserver(self) -> str:
-        """The nameserver's `host:port`, as clients take it."""
+        """The nameserver's `host:port`, to pass to clients."""
         return self._nameserver_address
 
     @property
     def grpc(self) -> str:
-        """The endpoints for RocketMQ's 5.x clients: each replica's, as `host:port;host:port`.
+        """The replicas' gRPC endpoints for RocketMQ's 5.x clients, as `host:port;host:port`.
 
-        Clients that take only one (Node, C#) are content with any of them.
+        Clients that accept only one endpoint (Node, C#) can use any of them.
         """
         ports = [host.config.grpc_port for host in self._hosts.values()]
         return ";".join(f"{HOST}:{port}" for port in ports)
@@ -222,65 +227,66 @@ class LocalCluster(Lifetime):
         return list(self._groups)
 
     def replicas(self, group: str | None = None) -> list[str]:
-        """Returns the ids of a group's replicas, of all groups by default."""
+        """Return the replica ids of one broker group, or of all broker groups by default."""
         if group is None:
             return list(self._hosts)
         return list(self._group(group))
 
     def address(self, replica_id: str) -> str:
-        """Returns where clients reach a replica."""
+        """Return a replica's `host:port` for clients."""
         return self._host(replica_id).config.replica.address
 
     def state(self, replica_id: str) -> str:
-        """Returns `running`, `paused` or `down`."""
+        """Return a replica's state: `running`, `paused` or `down`."""
         return self._host(replica_id).state.value
 
     def leader(self, group: str | None = None, *, timeout_s: float = READY_TIMEOUT_S) -> str:
-        """Returns the replica that leads a group (the first one by default), waiting for it.
+        """Wait for a leader of a broker group (by default the first) and return its replica id.
 
         Raises:
-            TimeoutError: Nobody leads in time.
+            TimeoutError: No leader was elected in time.
         """
         members = self._group(group)
         return self._wait(
-            lambda: self._leader_of(members), timeout_s, lambda: f"nobody of {members} leads"
+            lambda: self._leader_of(members), timeout_s, lambda: f"no leader among {members}"
         )
 
     def wait_until_serving(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Waits until every group with a majority has a leader that the nameserver knows.
+        """Wait until the nameserver knows the leader of every broker group with a majority.
 
         Raises:
-            TimeoutError: Not in time; says what lacks.
+            TimeoutError: The cluster did not become ready in time. The message gives the reason.
         """
         self._wait(lambda: not self._what_lacks() or None, timeout_s, self._what_lacks)
 
     # --- faults -------------------------------------------------------------------------------
 
     def kill(self, replica_id: str) -> None:
-        """Ends a replica as `kill -9` does: its connections break, nothing is brought in order."""
+        """Crash a replica, as `kill -9` would: its connections break, with no clean shutdown."""
         self._host(replica_id).crash()
 
     def kill_leader(self, group: str | None = None) -> str:
-        """Kills the leader of a group (the first one by default); returns which replica it was.
+        """Crash the leader of a broker group (by default the first) and return its replica id.
 
-        Does not wait for the next one: see `leader` and `wait_until_serving`.
+        This does not wait for a new leader; use `leader` or `wait_until_serving` for that.
         """
         leader = self.leader(group)
         self.kill(leader)
         return leader
 
     def stop(self, replica_id: str) -> None:
-        """Stops a replica in order, as SIGTERM does: it hands its leadership over first."""
+        """Stop a replica gracefully, as SIGTERM would. A leader transfers leadership first."""
         self._host(replica_id).stop()
 
     def restart(self, *replica_ids: str) -> list[str]:
-        """Starts replicas again, on their data and ports; running ones are stopped in order first.
+        """Restart replicas with their data and ports. Running replicas stop gracefully first.
 
         Args:
-            replica_ids: All that are down by default.
+            replica_ids: The replicas to restart. Defaults to all that are down.
 
         Returns:
-            The replicas started. They may still be catching up: see `wait_until_serving`.
+            The ids of the started replicas. They may still be catching up; see
+            `wait_until_serving`.
         """
         chosen = list(replica_ids) or [
             name for name, host in self._hosts.items() if host.state is ReplicaState.DOWN
@@ -293,62 +299,63 @@ class LocalCluster(Lifetime):
         return chosen
 
     def pause(self, replica_id: str) -> None:
-        """Stops a replica in its tracks, as SIGSTOP does: it is connected and answers nothing."""
+        """Freeze a replica, as SIGSTOP would: it stays connected but does not respond."""
         self._host(replica_id).pause()
 
     def resume(self, *replica_ids: str) -> None:
-        """Lets paused replicas go on, all by default."""
+        """Resume the given paused replicas, by default all."""
         for name in replica_ids or tuple(self._hosts):
             self._host(name).resume()
 
     def partition(self, *islands: Sequence[str]) -> Partition:
-        """Cuts the network between replicas; nothing is reset, messages just do not arrive.
+        """Partition the replicas, replacing any earlier partition.
 
-        Clients and nameserver go on reaching every replica: a leader without its majority answers,
-        after a moment, that it does not lead. A former partition is replaced.
+        Raft messages between islands are dropped without resetting connections. Clients and the
+        nameserver still reach every replica, so a leader that lost its majority soon responds with
+        "not leader".
 
         Args:
-            islands: Replicas that keep hearing each other; all in none of them form one more. So
-                `partition([cluster.leader()])` isolates the leader.
+            islands: Sets of replica ids that stay connected to each other. Unlisted replicas form
+                one more island, so `partition([cluster.leader()])` isolates the leader.
 
         Returns:
-            What heals it, also as a context manager.
+            A context manager that heals the partition on exit.
 
         Raises:
-            InvalidParameterError: An unknown replica, or one in two islands. Nothing was changed.
+            InvalidParameterError: A replica is unknown or is in two islands. Nothing was changed.
         """
         self._links.cut(islands, self._hosts)
         return Partition(self._links)
 
     def heal(self) -> None:
-        """Ends a partition."""
+        """Heal the network partition."""
         self._links.heal()
 
     def mend(self) -> None:
-        """Ends every fault: heals, resumes, restarts what is down; waits until it serves."""
+        """Undo all faults (partitions, pauses and stops) and wait until the cluster serves."""
         self.heal()
         self.resume()
         self.restart()
         self.wait_until_serving()
 
-    # --- content ------------------------------------------------------------------------------
+    # --- topics and broker groups -------------------------------------------------------------
 
     def create_topic(
         self, name: str, *, queue_count: int | None = None, groups: Sequence[str] | None = None
     ) -> None:
-        """Creates a topic in the groups named, in all by default, and waits until it is known."""
+        """Create a topic in the given broker groups, by default all, and wait for its route."""
         nameserver, admin = self._running()
         nameserver.run(admin.create_topic(name, queue_count=queue_count, broker_names=groups))
 
     def delete_topic(self, name: str) -> None:
-        """Deletes a topic with its messages."""
+        """Delete a topic and its messages."""
         nameserver, admin = self._running()
         nameserver.run(admin.delete_topic(name))
 
     def forget_retries(self, topic: str) -> None:
-        """Deletes what groups that read a topic are to get again, and their dead letters.
+        """Delete the retry and dead-letter topics of the consumer groups that read a topic.
 
-        Groups with members online keep them.
+        Consumer groups with online members are skipped.
         """
         nameserver, admin = self._running()
 
@@ -363,10 +370,10 @@ class LocalCluster(Lifetime):
         nameserver.run(forget())
 
     def add_group(self, replicas: int = 3) -> str:
-        """Adds a broker group to the running cluster and waits until it serves; returns its name.
+        """Add a broker group to the running cluster, wait until it serves and return its name.
 
-        Topics are not extended to it: `create_topic` with its name does that. See
-        `dledger group add` for clusters of processes.
+        Existing topics are not extended to the new broker group; call `create_topic` with its name
+        for that. For a cluster of processes, use `dledger group add`.
         """
         _check_size(replicas)
         self._running()
@@ -378,7 +385,7 @@ class LocalCluster(Lifetime):
         self.wait_until_serving()
         return name
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _make_group(self, size: int) -> str:
         assert self._home is not None
@@ -428,7 +435,7 @@ class LocalCluster(Lifetime):
         return host
 
     def _leader_of(self, members: Sequence[str]) -> str | None:
-        # One that was cut off may believe in itself for a while: the highest term counts.
+        # A partitioned leader may not have stepped down yet, so choose the highest term.
         terms = [(self._hosts[name].serving_term, name) for name in members]
         serving = [(term, name) for term, name in terms if term is not None]
         return max(serving)[1] if serving else None
@@ -452,7 +459,7 @@ class LocalCluster(Lifetime):
         try:
             known = nameserver.run(admin.cluster()).brokers
         except DLedgerError as error:
-            return f"the nameserver does not answer: {error}"
+            return f"the nameserver does not respond: {error}"
         for name, address in leaders.items():
             if name not in known or known[name].addresses.get(0) != address:
                 return f"the nameserver does not know the leader of {name}"
@@ -461,13 +468,13 @@ class LocalCluster(Lifetime):
     def _wait(
         self, look: Callable[[], T | None], timeout_s: float, describe: Callable[[], str]
     ) -> T:
-        """Returns the first value that counts as true."""
+        """Poll a function until it returns a true value, and return that value."""
         deadline = time.monotonic() + timeout_s
         while not (value := look()):
             if time.monotonic() >= deadline:
                 raise TimeoutError(f"not within {timeout_s:g} s: {describe()}")
             if self.interrupted.wait(_POLL_S):
-                raise InterruptedError("nobody waits for the cluster any more")
+                raise InterruptedError("the wait for the cluster was interrupted")
         return value
 
 

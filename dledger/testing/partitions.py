@@ -1,8 +1,8 @@
-"""Links between replicas that a test can cut.
+"""Simulated network partitions between replicas.
 
-A cut link swallows messages in both directions, as a network does that drops packets: neither
-side's connection is reset, so nobody learns of it but by silence. Raft sends what was swallowed
-again later. Cutting inside the transport needs no privileges and no proxy on the way.
+A cut link drops messages in both directions without resetting the connection, so replicas notice
+only through timeouts. Raft retransmits the dropped messages later. Dropping them inside the
+transport requires no privileges and no proxy.
 """
 
 from __future__ import annotations
@@ -15,40 +15,40 @@ from dledger.raft.transport import TcpTransport
 
 
 class Links:
-    """Which pairs of replicas do not hear each other. Any thread."""
+    """The set of cut links between replicas. Thread-safe."""
 
     def __init__(self) -> None:
-        # Exchanged as a whole: the replicas' threads read it without a lock.
+        # Replaced atomically, because the replicas' threads read it without a lock.
         self._cut: frozenset[frozenset[str]] = frozenset()
 
     def __repr__(self) -> str:
         return f"<Links cut={sorted(tuple(sorted(pair)) for pair in self._cut)}>"
 
     def is_cut(self, one: str, other: str) -> bool:
-        """Whether two replicas do not hear each other."""
+        """Return whether the link between two replicas is cut."""
         return bool(self._cut) and frozenset((one, other)) in self._cut
 
     def cut(self, islands: Iterable[Iterable[str]], everybody: Iterable[str]) -> None:
-        """Cuts every link between different islands, and heals every other link.
+        """Cut every link between different islands, and heal all other links.
 
         Args:
-            islands: Ids of replicas that keep hearing each other.
-            everybody: All replicas; those in no island form one more.
+            islands: Sets of replica ids that stay connected to each other.
+            replica_ids: All replicas. Those in no island form one more island.
 
         Raises:
-            InvalidParameterError: An unknown replica, or one in two islands. Nothing was changed.
+            InvalidParameterError: A replica is unknown or is in two islands. Nothing was changed.
         """
         self._cut = links_between(islands, everybody)
 
     def heal(self) -> None:
-        """Lets everybody hear everybody."""
+        """Restore all links."""
         self._cut = frozenset()
 
 
 def links_between(
     islands: Iterable[Iterable[str]], everybody: Iterable[str]
 ) -> frozenset[frozenset[str]]:
-    """Returns the pairs that lie in different islands. Pure; see `Links.cut`."""
+    """Return the pairs of replicas that are in different islands. See `Links.cut`."""
     known = set(everybody)
     island_of: dict[str, int] = {}
     for number, island in enumerate(islands):
@@ -67,19 +67,19 @@ def links_between(
 
 
 def transport_with(links: Links) -> type[TcpTransport]:
-    """Returns a transport that obeys `links`."""
+    """Return a Raft transport class that drops messages on the cut links."""
 
     class CuttableTransport(TcpTransport):
-        """Swallows what a cut link would carry, when it is sent and when it arrives."""
+        """Transport that drops messages on cut links, both when sending and when receiving."""
 
         def send(self, peer_id: str, message: dict[str, Any]) -> bool:
-            """Sends a message; on a cut link it is lost, which the sender cannot know."""
+            """Send a message, or drop it silently if the link is cut."""
             if links.is_cut(self.replica_id, peer_id):
                 return True
             return super().send(peer_id, message)
 
         def deliver(self, peer_id: str, message: dict[str, Any]) -> None:
-            """Hands a message to the node unless it was under way when the link was cut."""
+            """Deliver a message, unless the link was cut while the message was in flight."""
             if not links.is_cut(self.replica_id, peer_id):
                 super().deliver(peer_id, message)
 

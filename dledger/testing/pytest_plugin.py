@@ -1,10 +1,10 @@
-"""Fixtures for pytest, there as soon as the distribution is installed.
+"""pytest fixtures, registered automatically when the distribution is installed.
 
     def test_order(dledger_cluster, dledger_topic):
         with Producer("shop", nameserver=dledger_cluster.nameserver) as producer:
             producer.send(Message(dledger_topic, b"..."))
 
-pytest loads this module in every run, so it loads the cluster only when a test asks for it.
+pytest imports this module in every run, so the cluster is imported only when a test needs it.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ _COUNTER = itertools.count(1)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Adds the settings of the fixtures, for pytest.ini or pyproject.toml."""
+    """Register the fixtures' settings for pytest.ini or pyproject.toml."""
     parser.addini(
         "dledger_cluster_scope", "scope of the fixture dledger_cluster", default="session"
     )
-    parser.addini("dledger_replicas", "replicas of each broker group: 1, 3 or 5", default="3")
-    parser.addini("dledger_groups", "broker groups of dledger_cluster", default="1")
-    parser.addini("dledger_queues", "queues of dledger_topic", default="4")
+    parser.addini("dledger_replicas", "number of replicas per broker group: 1, 3 or 5", default="3")
+    parser.addini("dledger_groups", "number of broker groups in dledger_cluster", default="1")
+    parser.addini("dledger_queues", "number of queues in dledger_topic", default="4")
     parser.addini(
         "dledger_settings",
-        "of broker.toml, one a line: transactions.check_interval_s = 1",
+        "broker.toml settings, one per line: transactions.check_interval_s = 1",
         type="linelist",
         default=[],
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Refuses settings that mean nothing, in one line, before anything runs."""
+    """Validate the settings before any test runs, and report errors as usage errors."""
     scope = config.getini("dledger_cluster_scope")
     if scope not in _SCOPES:
         raise pytest.UsageError(
@@ -78,7 +78,7 @@ def _settings(config: pytest.Config) -> dict[str, Any]:
 
 @pytest.fixture(scope=_scope)  # type: ignore[arg-type]
 def dledger_settings(pytestconfig: pytest.Config) -> dict[str, Any]:
-    """Keys of broker.toml for `dledger_cluster`, nested; a `conftest.py` may have its own."""
+    """Return the nested broker settings for `dledger_cluster`. Override it in `conftest.py`."""
     return _settings(pytestconfig)
 
 
@@ -86,10 +86,10 @@ def dledger_settings(pytestconfig: pytest.Config) -> dict[str, Any]:
 def dledger_cluster(
     pytestconfig: pytest.Config, dledger_settings: dict[str, Any]
 ) -> Iterator[LocalCluster]:
-    """A running `LocalCluster`; one for the whole session unless `dledger_cluster_scope` differs.
+    """Provide a running `LocalCluster`, shared by the session or by `dledger_cluster_scope`.
 
-    A test that hurts it should mend it: `restart()`, `resume()`, `heal()`. What tests left broken
-    is mended before the next `dledger_topic`.
+    A test that injects faults should undo them with `restart()`, `resume()` or `heal()`. The
+    `dledger_topic` fixture undoes any remaining faults.
     """
     from dledger.testing.cluster import LocalCluster
 
@@ -101,7 +101,10 @@ def dledger_cluster(
 
 @pytest.fixture
 def dledger_topic(request: pytest.FixtureRequest, dledger_cluster: LocalCluster) -> Iterator[str]:
-    """The name of a topic of four queues, or `dledger_queues`, for this test; deleted after it."""
+    """Create a topic for this test, provide its name and delete it afterwards.
+
+    The topic has four queues unless `dledger_queues` is set.
+    """
     dledger_cluster.mend()
     stem = re.sub(r"[^A-Za-z0-9_-]+", "-", str(request.node.name))[:_TOPIC_NAME_MAX].strip("-")
     name = f"{stem}-{next(_COUNTER)}"

@@ -1,4 +1,4 @@
-"""Ports and directories of a cluster for tests: nobody else's, and given back whatever happens."""
+"""Ports and directories reserved for a test cluster, with cleanup after crashes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LOCK = "in-use"
 
 
 class Ports:
-    """Free ports of this machine, kept from others until `release`."""
+    """Free local ports, reserved until `release`."""
 
     def __init__(self) -> None:
         self._held: list[socket.socket] = []
@@ -30,23 +30,23 @@ class Ports:
         return f"<Ports held={len(self._held)}>"
 
     def take(self) -> int:
-        """Returns a port that nothing listens on and nobody else is given."""
+        """Reserve and return a free port."""
         held = socket.socket()
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind((HOST, 0))
         port = int(held.getsockname()[1])
         self.taken.add(port)
         if sys.platform == "linux":
-            # Bound but not listening: Linux lets a server of ours bind it too, as both say
-            # SO_REUSEADDR, and gives it to nobody who asks for any port. So a replica that is
-            # down for a while gets its port back.
+            # Keep the socket bound but not listening. With SO_REUSEADDR on both sockets, Linux lets
+            # the server bind the port but does not assign it as an ephemeral port. A stopped
+            # replica can therefore get its port back.
             self._held.append(held)
         else:
             held.close()
         return port
 
     def release(self) -> None:
-        """Gives all of them back."""
+        """Release all reserved ports."""
         for held in self._held:
             held.close()
         self._held.clear()
@@ -54,10 +54,10 @@ class Ports:
 
 
 class TemporaryHome:
-    """A directory that lives as long as its cluster.
+    """A temporary data directory, locked for the lifetime of its cluster.
 
-    What a killed test process leaves behind is removed by the next cluster that anybody of the
-    same user starts: the lock on the directory ended with its process.
+    If the test process is killed, the lock is released. The next cluster that the same user starts
+    then removes the directory.
     """
 
     def __init__(self, parent: str | Path | None = None) -> None:
@@ -67,14 +67,14 @@ class TemporaryHome:
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
         self._handle: int | None = os.open(made / _LOCK, flags, 0o600)
         fcntl.flock(self._handle, fcntl.LOCK_EX)
-        # Gets the name that others look for only now that it is locked.
+        # Rename only after locking, so that `remove_orphans` never finds it unlocked.
         self.path = made.rename(root / made.name[1:])
 
     def __repr__(self) -> str:
         return f"<TemporaryHome {self.path}>"
 
     def remove(self) -> None:
-        """Deletes it. Twice does nothing."""
+        """Delete the directory. Calling this again has no effect."""
         if self._handle is not None:
             shutil.rmtree(self.path, ignore_errors=True)
             os.close(self._handle)
@@ -82,14 +82,14 @@ class TemporaryHome:
 
 
 def let_go_of_servers(ports: Set[int], home: Path) -> None:
-    """Gives up, in a forked child, what servers of the parent have open: connections and files.
+    """Release the servers' sockets and files that a forked child inherited.
 
-    Otherwise a killed replica's peers would not notice, and its directory would stay locked, for as
-    long as the child lives. Only Linux tells what a descriptor is; elsewhere nothing happens.
+    Otherwise, for as long as the child lives, peers would not notice a killed replica and its
+    directory would stay locked. This needs Linux's /proc and does nothing elsewhere.
     """
     descriptors = Path("/proc/self/fd")
     for entry in list(descriptors.iterdir()) if descriptors.is_dir() else []:
-        with contextlib.suppress(OSError):  # that of the listing itself
+        with contextlib.suppress(OSError):  # the listing's own descriptor is already closed
             what, number = str(entry.readlink()), int(entry.name)
             is_socket = what.startswith("socket:") and not ports.isdisjoint(_ports_of(number))
             if is_socket or what.startswith(f"{home}/"):
@@ -97,21 +97,21 @@ def let_go_of_servers(ports: Set[int], home: Path) -> None:
 
 
 def _ports_of(descriptor: int) -> set[int]:
-    """Returns the ports of both ends of a socket."""
+    """Return the local and remote port of a socket."""
     found: set[int] = set()
     with socket.socket(fileno=os.dup(descriptor)) as either:
         if either.family == socket.AF_INET:
             found.add(either.getsockname()[1])
-            with contextlib.suppress(OSError):  # it listens
+            with contextlib.suppress(OSError):  # a listening socket has no peer
                 found.add(either.getpeername()[1])
     return found
 
 
 def remove_orphans(root: Path) -> list[Path]:
-    """Deletes the directories of clusters whose processes have ended; returns them."""
+    """Delete the directories of clusters whose processes have exited, and return their paths."""
     removed: list[Path] = []
     for path in root.glob(f"{_PREFIX}*"):
-        with contextlib.suppress(OSError):  # another user's, or one that is being removed
+        with contextlib.suppress(OSError):  # in use, owned by another user, or being removed
             handle = os.open(path / _LOCK, os.O_RDWR | os.O_CLOEXEC)
             try:
                 fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,11 +1,12 @@
-"""The servers' packages for the embedded cluster, under names that no application has.
+"""Import of the server packages under private names, for the in-process cluster.
 
-`store`, `broker` and `nameserver` are names that applications use, too. Theirs may be found before
-ours, or be imported already; and ours, once imported, would be taken for theirs. So the embedded
-cluster loads its own modules below this one: `dledger.testing.server_loader.broker.server` and so
-on,
-from the folder that `dledger.programs` names. They import each other by their short names: a
-module's import statements call the `__import__` among its builtins, and theirs looks here.
+An application may have its own `store`, `broker` or `nameserver` package, which could shadow the
+server's package or be shadowed by it. The cluster therefore loads the server modules as submodules
+of this module, such as `dledger.testing.server_loader.broker.server`, from the directory
+`dledger.programs.HOME`.
+
+The server modules import each other by their top-level names. Each gets a custom `__import__` in
+its builtins, which redirects these imports here.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dledger.programs import HOME
 
 __all__ = ["Broker", "BrokerConfig", "NameserverConfig", "NameserverServer"]
 
-# Makes this module a package, in which nobody but `_Finder` finds anything.
+# Make this module a package with an empty path, so that only `_Finder` finds its submodules.
 __path__: list[str] = []
 
 _PREFIX = f"{__name__}."
@@ -38,7 +39,7 @@ def _import(
     fromlist: Sequence[str] = (),
     level: int = 0,
 ) -> ModuleType:
-    """Does what `__import__` does, for the servers' modules: their packages are those below us."""
+    """Import like `__import__`, but redirect the server packages to their private names."""
     top = name.partition(".")[0]
     if level or top not in _PACKAGES:
         return builtins.__import__(name, globals_, locals_, fromlist, level)
@@ -51,7 +52,7 @@ _BUILTINS = {**vars(builtins), "__import__": _import}
 
 class _Loader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
-        """Runs the module with our `__import__`."""
+        """Execute the module with the redirecting `__import__`."""
         vars(module)["__builtins__"] = _BUILTINS
         super().exec_module(module)
 
@@ -60,7 +61,7 @@ class _Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Finds the modules below this one in the packages beside `dledger`."""
+        """Find a submodule of this module among the server packages."""
         if not fullname.startswith(_PREFIX):
             return None
         place = HOME.joinpath(*fullname.removeprefix(_PREFIX).split("."))
@@ -70,7 +71,7 @@ class _Finder(MetaPathFinder):
             return None
         spec = spec_from_file_location(fullname, file, loader=_Loader(fullname, str(file)))
         if spec is not None and is_package:
-            spec.submodule_search_locations = []  # as above: other finders shall find nothing
+            spec.submodule_search_locations = []  # hide its submodules from other finders
         return spec
 
 

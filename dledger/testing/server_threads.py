@@ -1,4 +1,4 @@
-"""Servers in threads of this process: each with an event loop of its own, as if in a process."""
+"""Hosts that run each server in its own thread and event loop, in place of a process."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ T = TypeVar("T")
 
 
 def _loop(name: str) -> BackgroundLoop:
-    """Returns a server's loop, one of asyncio's own.
+    """Return a background loop for a server, using asyncio's own event loop.
 
-    uvloop's library has threads for names of hosts and waits for them when a process ends: in a
-    child that was forked, where they are not, it crashes.
+    uvloop is unsuitable: libuv joins its resolver threads at exit, which crashes a forked child
+    that does not have them.
     """
     return BackgroundLoop(f"dledger-test {name}", asyncio.new_event_loop)
 
 
 class ReplicaState(Enum):
-    """What a replica is doing."""
+    """The run state of a replica."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -38,7 +38,7 @@ class ReplicaState(Enum):
 
 
 class NameserverHost:
-    """One nameserver. Started and stopped once."""
+    """Host of one nameserver. It can be started and stopped only once."""
 
     def __init__(self, config: NameserverConfig) -> None:
         self._config = config
@@ -46,10 +46,10 @@ class NameserverHost:
         self._server: NameserverServer | None = None
 
     def start(self) -> None:
-        """Listens.
+        """Start the nameserver.
 
         Raises:
-            ConfigError: The port is taken.
+            ConfigError: The port is in use.
         """
         self._loop.start()
         try:
@@ -61,19 +61,19 @@ class NameserverHost:
             raise
 
     def stop(self) -> None:
-        """Ends at once. Twice does nothing."""
+        """Stop the nameserver immediately. Calling this again has no effect."""
         if self._server is not None:
             self.run(self._server.stop(0))
             self._server = None
         self._loop.stop()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs something on the nameserver's loop."""
+        """Run a coroutine on the nameserver's loop and return its result."""
         return self._loop.run(work)
 
 
 class ReplicaHost:
-    """One broker replica, which can be ended and started again. One thread at a time."""
+    """Host of one replica, which can be stopped and restarted. Not thread-safe."""
 
     def __init__(self, config: BrokerConfig, links: Links) -> None:
         self.config = config
@@ -90,42 +90,42 @@ class ReplicaHost:
 
     @property
     def state(self) -> ReplicaState:
-        """What it is doing."""
+        """The replica's run state."""
         if self._broker is None or self._broker.failure is not None:
             return ReplicaState.DOWN
         return ReplicaState.PAUSED if self._is_paused else ReplicaState.RUNNING
 
     @property
     def failure(self) -> BaseException | None:
-        """Why it ended by itself, if it did."""
+        """The error that stopped the replica, or None."""
         return None if self._broker is None else self._broker.failure
 
     @property
     def serving_term(self) -> int | None:
-        """The term in which it leads and serves now; `None` while it does not, or is paused."""
+        """The term in which the replica serves as leader, or None if it does not or is paused."""
         broker = self._broker
         if broker is None or self.state is not ReplicaState.RUNNING:
             return None
-        with contextlib.suppress(DLedgerError):  # ends in this moment
+        with contextlib.suppress(DLedgerError):  # the replica is stopping
             return broker.raft.term if broker.raft.is_serving else None
         return None
 
     def has_topic(self, name: str) -> bool:
-        """Whether a topic's creation has been applied here."""
+        """Return whether this replica has applied the creation of a topic."""
         broker = self._broker
         with contextlib.suppress(DLedgerError):
             return broker is not None and broker.store.topic(name) is not None
         return False
 
     def start(self) -> None:
-        """Starts it on what its directory holds.
+        """Start the replica from its data directory.
 
         Raises:
-            ConfigError: A port is taken.
-            StoreError: The directory cannot be used.
+            ConfigError: A port is in use.
+            StoreError: The data directory is unusable.
         """
         if self._broker is not None:
-            self.crash()  # the rest of one that failed
+            self.crash()  # clean up the failed instance
         loop = _loop(self.config.replica_id)
         loop.start()
         try:
@@ -136,15 +136,15 @@ class ReplicaHost:
         self._loop = loop
 
     def stop(self) -> None:
-        """Stops it in order: its leadership is handed over first. Does nothing if it is down."""
+        """Stop the replica gracefully, transferring leadership first. Do nothing if it is down."""
         self._end(orderly=True)
 
     def crash(self) -> None:
-        """Ends it as `kill -9` does: its connections break, nobody is told anything."""
+        """Crash the replica, as `kill -9` would: its connections break without notice."""
         self._end(orderly=False)
 
     def pause(self) -> None:
-        """Stops it as SIGSTOP does: its connections stay, it answers nothing."""
+        """Freeze the replica, as SIGSTOP would: it stays connected but does not respond."""
         if self.state is not ReplicaState.RUNNING or self._loop is None:
             return
         stands_still = threading.Event()
@@ -154,7 +154,7 @@ class ReplicaHost:
         stands_still.wait()
 
     def resume(self) -> None:
-        """Lets it go on. Does nothing if it is not paused."""
+        """Resume the replica if it is paused."""
         self._is_paused = False
         self._go_on.set()
 
@@ -169,7 +169,7 @@ class ReplicaHost:
         return broker
 
     async def _end_when_failed(self, broker: Broker) -> None:
-        """Does what the server's process does then."""
+        """Stop the broker after a fatal error, as its own process would."""
         failure = await broker.wait_failed()
         logger.error("replica %s failed: %s", self.config.replica_id, failure)
         with contextlib.suppress(DLedgerError):

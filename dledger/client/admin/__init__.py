@@ -1,1 +1,1 @@
-"""Managing topics, groups and replicas; looking for messages; dead letters."""
+"""The admin client: topics, consumer groups, replicas, users, message lookup and dead letters."""

@@ -1,7 +1,7 @@
-"""What waits in a cluster, and who has what of it. Part of the admin client.
+"""Queries for consumer lag, pending delayed messages and open transactions.
 
-A broker group that does not answer is left out, and named: whoever looks for what is stuck wants to
-see the rest all the more.
+A broker group that does not respond is reported as missing instead of failing the query, because
+the remaining results are most useful while part of the cluster is down.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from dledger.remoting.headers import to_ext
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
 
-ASK_S: Final = 2.0  # a member that takes longer to say what it holds is called silent
+ASK_S: Final = 2.0  # a consumer that takes longer to respond is reported as unresponsive
 MEMBERS_ASKED_MAX: Final = 64
 RETRIES_MAX: Final = 200
 READ_BYTES_MAX: Final = 1024 * 1024
@@ -54,11 +54,11 @@ T = TypeVar("T")
 
 
 class Parts(msgspec.Struct, Generic[T], frozen=True):
-    """What the broker groups answered.
+    """Results of a query to every broker group.
 
     Attributes:
-        found: Answers by broker group.
-        missing: The others, each with the reason.
+        found: The result of each broker group that responded, by name.
+        missing: The reason for each broker group that failed, by name.
     """
 
     found: dict[str, T]
@@ -66,15 +66,16 @@ class Parts(msgspec.Struct, Generic[T], frozen=True):
 
 
 class GroupStanding(msgspec.Struct, frozen=True, kw_only=True):
-    """All that there is to know of why a consumer group is where it is.
+    """Status of a consumer group, with the data needed to diagnose its lag.
 
     Attributes:
-        name: The group.
-        backlogs: Its queues and members, as the leaders know them.
-        config: Its settings; None if no broker group has it.
-        connections: What its members subscribe to; None if there are none.
-        held: What each member says it holds; None: it did not answer.
-        retries: Failed messages that wait for their next attempt, by broker group.
+        name: The consumer group.
+        backlogs: The group's queues and members, as reported by the leaders.
+        config: The group's settings, or None if the group does not exist.
+        connections: The members' subscriptions, or None if no member is online.
+        held: The assigned queues that each member reports, by client id. The value is None if the
+            member did not respond.
+        retries: Failed messages that are waiting for redelivery, by broker group.
     """
 
     name: str
@@ -86,34 +87,38 @@ class GroupStanding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Waiting:
-    """Made by `AsyncAdmin.waiting`. Errors as there; see the module for what is left out."""
+    """Queries for messages that have not been consumed yet, from `AsyncAdmin.waiting`.
+
+    Methods raise the same errors as `AsyncAdmin`. A method that returns `Parts` fails only if every
+    broker group fails.
+    """
 
     def __init__(self, session: ClientSession, admin: AsyncAdmin) -> None:
         self._session = session
         self._admin = admin
 
     async def backlogs(self) -> Parts[Backlogs]:
-        """Returns how far every consumer group is that one may see."""
+        """Return the lag of every consumer group that this user may see."""
         return await self._everywhere(RequestCode.GET_BACKLOGS, None, decode_backlogs)
 
     async def backlog(self, group: str) -> Parts[Backlog]:
-        """Returns where a consumer group is in each queue."""
+        """Return a consumer group's offsets and lag in each queue."""
         header = BacklogHeader(group=group)
         return await self._everywhere(RequestCode.GET_BACKLOG, to_ext(header), decode_backlog)
 
     async def timers(
         self, topic: str = "", *, unique_key: str = "", count_max: int = 100
     ) -> Parts[TimerList]:
-        """Returns messages that wait for their time, the first due first."""
+        """Return pending delayed messages, earliest delivery time first."""
         header = ListTimersHeader(topic=topic, unique_key=unique_key, count=count_max)
         return await self._everywhere(RequestCode.LIST_TIMERS, to_ext(header), decode_timers)
 
     async def halves(self) -> Parts[HalfList]:
-        """Returns open transactions, the oldest first."""
+        """Return the half messages of open transactions, oldest first."""
         return await self._everywhere(RequestCode.LIST_HALVES, None, decode_halves)
 
     async def standing(self, group: str) -> GroupStanding:
-        """Returns where a consumer group is, and asks its members what they hold."""
+        """Return a consumer group's status, including the state reported by its members."""
         backlogs, retries, connections = await asyncio.gather(
             self.backlog(group),
             self.timers(RETRY_PREFIX + group, count_max=RETRIES_MAX),
@@ -134,21 +139,21 @@ class Waiting:
         )
 
     async def find(self, key: str) -> Parts[list[ReceivedMessage]]:
-        """Returns the newest messages with a key or unique key, whatever their topics."""
+        """Search all topics for the newest messages with this key or unique key."""
         header = FindMessagesHeader(key=key)
         parts = await self._everywhere(RequestCode.FIND_MESSAGES, to_ext(header), bytes)
         found = {name: decode_messages(body, name) for name, body in parts.found.items()}
         return Parts(found, parts.missing)
 
     async def message_at(self, queue: MessageQueue, offset: int) -> ReceivedMessage | None:
-        """Returns the message at an offset of a queue, None if there is none (any more)."""
+        """Return the message at an offset, or None if the queue has no message there."""
         found = await self.messages_from(queue, offset, 1)
         return next((message for message in found if message.queue_offset == offset), None)
 
     async def messages_from(
         self, queue: MessageQueue, offset: int, count_max: int
     ) -> list[ReceivedMessage]:
-        """Returns messages of a queue from an offset on; nobody's place changes."""
+        """Read up to `count_max` messages from an offset, without committing any offset."""
         result = await Puller(self._session, REPLAY_GROUP).pull(
             queue,
             offset,
@@ -161,7 +166,7 @@ class Waiting:
             inflate(message)
         return result.messages
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     async def _everywhere(
         self, code: RequestCode, ext: Ext, decode: Callable[[bytes], T]
@@ -196,10 +201,10 @@ def _parts(
     answers: Sequence[Command | BaseException],
     decode: Callable[[bytes], T],
 ) -> Parts[T]:
-    """Sorts answers from errors.
+    """Separate the broker groups' responses from their errors.
 
     Raises:
-        DLedgerError: There is no answer: the first error.
+        DLedgerError: Every broker group failed. The first error is raised.
     """
     found: dict[str, T] = {}
     failures: dict[str, DLedgerError] = {}

@@ -83,16 +83,18 @@ _VISIBLE_TIMEOUT_S = 5.0  # how long to wait for a new topic to appear in the na
 
 
 class AsyncAdmin(AsyncLifetime):
-    """Administers a cluster.
+    """Asyncio client that manages topics, consumer groups, offsets and replicas.
 
-    Every method raises `BrokerResponseError` when a server refuses (its `definite` says whether
-    anything may have happened), and `ConnectFailedError`, `ConnectionLostError` or
-    `RequestTimeoutError` when none answers in time. Changes are repeated until they are
-    confirmed: they may be made twice without harm. `PartlyDoneError` says that some broker groups
-    made one and others did not.
+    Use it as an async context manager, or call `start` and `close`. Call its methods on the event
+    loop that ran `start`. Changes are idempotent and are retried until they are confirmed.
 
-    Concurrency:
-        Methods belong to the loop that `start` ran on.
+    Every method may raise these errors:
+
+    * `BrokerResponseError`: a server rejected the request. If `definite` is true, the request had
+      no effect.
+    * `ConnectFailedError`, `ConnectionLostError` or `RequestTimeoutError`: no server responded in
+      time.
+    * `PartlyDoneError`: a change succeeded in some broker groups and failed in others.
     """
 
     _session_type: ClassVar[type[ClientSession]] = ClientSession
@@ -107,7 +109,7 @@ class AsyncAdmin(AsyncLifetime):
         config: AdminConfig | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """Checks the arguments; connects to nothing. See `AsyncProducer`."""
+        """Validate the arguments without connecting. They are the same as for `AsyncProducer`."""
         self.config = config or AdminConfig()
         self._session = self._session_type(
             self.config.session,
@@ -120,37 +122,37 @@ class AsyncAdmin(AsyncLifetime):
         self._resets = OffsetResets(self._session, self._offsets)
 
     async def start(self) -> None:
-        """Makes the client ready."""
+        """Start the client. Connections are opened on demand."""
         await self._session.start()
 
     async def close(self) -> None:
-        """Disconnects. A second call does nothing."""
+        """Close all connections. Calling this again has no effect."""
         await self._session.close()
 
     # --- helper objects -------------------------------------------------------------------------
 
     def dead_letters(self) -> DeadLetters:
-        """Returns what looks at dead letters and replays them."""
+        """Return the interface for reading and replaying dead letters."""
         return DeadLetters(self._session)
 
     def topology(self) -> Topology:
-        """Returns what extends topics to a new broker group, and makes order topics."""
+        """Return the interface for order topics and for extending topics to a broker group."""
         return Topology(self._session)
 
     def inspector(self) -> Inspector:
-        """Returns what explains messages and changes attributes."""
+        """Return the interface for tracing a message and for changing attributes."""
         return Inspector(self._session, self)
 
     def interventions(self) -> Interventions:
-        """Returns what retries, skips and gives up single messages."""
+        """Return the interface for retrying, skipping or dead-lettering a single message."""
         return Interventions(self._session, self, self._resets)
 
     def waiting(self) -> Waiting:
-        """Returns what tells why messages are not consumed."""
+        """Return the interface for querying consumer lag and its causes."""
         return Waiting(self._session, self)
 
     def users(self) -> Users:
-        """Returns what manages users and what they may do."""
+        """Return the interface for managing users and their permissions."""
         return Users(self._session)
 
     # --- topics ---------------------------------------------------------------------------------
@@ -164,19 +166,20 @@ class AsyncAdmin(AsyncLifetime):
         broker_names: Sequence[str] | None = None,
         wait_visible: bool = True,
     ) -> None:
-        """Creates a topic, or changes what is given of an existing one and nothing else.
+        """Create a topic, or change only the given settings of an existing topic.
 
         Args:
-            name: The topic.
-            queue_count: Queues to write and read, in each broker group; 4 for a new topic. A queue
-                that goes away is written no more, and read until every group has consumed it.
-            permission: 2 write, 4 read, 6 both; 6 for a new topic.
-            broker_names: Groups to create it in; by default all.
-            wait_visible: Return only when a nameserver shows it in all these groups, so that a
-                send finds every queue; after 5 s in any case.
+            name: The topic's name.
+            queue_count: Number of read and write queues in each broker group. Defaults to 4 for a
+                new topic. A removed queue accepts no more writes, but stays readable until every
+                consumer group has consumed it.
+            permission: 2 for write, 4 for read, 6 for both. Defaults to 6 for a new topic.
+            broker_names: The broker groups to create the topic in. Defaults to all.
+            wait_visible: Wait up to 5 s for a nameserver to list the topic in all these broker
+                groups, so that the next send finds every queue.
 
         Durability:
-            On return the topic is committed by a majority of each group.
+            On return, a majority of each broker group has committed the topic.
         """
         validate_topic(name)
         groups = await self._broker_groups(broker_names)
@@ -201,14 +204,14 @@ class AsyncAdmin(AsyncLifetime):
             await self._wait_visible(name, configs)
 
     async def update_topic(self, config: TopicConfig) -> None:
-        """Changes all settings of a topic, in all broker groups that have it."""
+        """Replace all settings of a topic in every broker group that has the topic."""
         groups = await self.topic(config.name)
         await self._change_on_leaders(
             groups, RequestCode.UPDATE_AND_CREATE_TOPIC, topic_header(config)
         )
 
     async def delete_topic(self, name: str) -> None:
-        """Deletes a topic with its messages, everywhere. Deleting none is no error."""
+        """Delete a topic and its messages from all broker groups. Ignore an unknown topic."""
 
         async def delete(group: str) -> None:
             try:
@@ -224,23 +227,24 @@ class AsyncAdmin(AsyncLifetime):
         try:
             await self._session.every_nameserver(RequestCode.DELETE_TOPIC_IN_NAMESRV, header)
         except BrokerResponseError as error:
-            # Only the cluster's own user may; for others the brokers tell them, a little later.
+            # Only the cluster user may send this request. For other users, the brokers update the
+            # nameservers shortly afterwards.
             if error.code != ResponseCode.NO_PERMISSION:
                 raise
         self._session.routes.forget(name)
 
     async def topics(self) -> list[str]:
-        """Returns the names of all topics a nameserver knows, sorted."""
+        """Return the sorted names of all topics known to a nameserver."""
         response = await self._session.ask_nameserver(
             RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER
         )
         return sorted(decode_topic_list(response.body).topics)
 
     async def topic(self, name: str) -> dict[str, TopicConfig]:
-        """Returns a topic's settings by broker group.
+        """Return a topic's settings by broker group.
 
         Raises:
-            TopicNotFoundError: (definite) No group has it.
+            TopicNotFoundError: (definite) No broker group has the topic.
         """
         found = await self._topic_configs(name, await self._broker_groups(None))
         if not found:
@@ -248,7 +252,7 @@ class AsyncAdmin(AsyncLifetime):
         return found
 
     async def describe_topics(self) -> list[TopicDescription]:
-        """Returns all topics of all groups, by name and group."""
+        """Describe every topic in every broker group, sorted by topic and broker group."""
         described: list[TopicDescription] = []
         for group in await self._broker_groups(None):
             response = await self._session.call_leader(group, RequestCode.GET_ALL_TOPIC_CONFIG)
@@ -265,7 +269,7 @@ class AsyncAdmin(AsyncLifetime):
         return sorted(described, key=lambda topic: (topic.name, topic.broker_name))
 
     async def queues(self, topic: str) -> list[MessageQueue]:
-        """Returns a topic's readable queues, sorted.
+        """Return a topic's readable queues, sorted.
 
         Raises:
             RouteNotFoundError: (definite) No nameserver knows the topic.
@@ -274,7 +278,7 @@ class AsyncAdmin(AsyncLifetime):
         return list(route.subscribe_queues)
 
     async def bounds(self, topic: str) -> list[QueueBounds]:
-        """Returns the offsets each readable queue of a topic holds."""
+        """Return the minimum and maximum offset of each readable queue of a topic."""
         queues = await self.queues(topic)
         pairs = await asyncio.gather(
             *(
@@ -288,7 +292,7 @@ class AsyncAdmin(AsyncLifetime):
         ]
 
     async def _topic_configs(self, name: str, groups: Sequence[str]) -> dict[str, TopicConfig]:
-        """Returns a topic's settings in those broker groups that have it."""
+        """Return a topic's settings in each of the given broker groups that has the topic."""
         found: dict[str, TopicConfig] = {}
         for group in groups:
             try:
@@ -296,7 +300,7 @@ class AsyncAdmin(AsyncLifetime):
                     group, RequestCode.GET_TOPIC_CONFIG, GetTopicConfigHeader(topic=name)
                 )
             except BrokerResponseError as error:
-                if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:  # before 5.0
+                if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:  # RocketMQ before 5.0
                     config = (await Topology(self._session).topics(group)).get(name)
                     found.update({} if config is None else {group: config})
                 elif error.code != ResponseCode.TOPIC_NOT_EXIST:
@@ -321,31 +325,34 @@ class AsyncAdmin(AsyncLifetime):
     # --- offsets --------------------------------------------------------------------------------
 
     async def offset_min(self, queue: MessageQueue) -> int:
-        """Returns the offset of the oldest message held."""
+        """Return the offset of the oldest retained message in a queue."""
         return await self._offsets.minimum(queue)
 
     async def offset_max(self, queue: MessageQueue) -> int:
-        """Returns the offset of the next message to come."""
+        """Return the offset that the next message in a queue will get."""
         return await self._offsets.maximum(queue)
 
     async def offset_at(self, queue: MessageQueue, timestamp_ms: int) -> int:
-        """Returns the offset of the first message stored at or after a time."""
+        """Return the offset of the first message stored at or after a time (ms since the epoch)."""
         return await self._offsets.at_time(queue, timestamp_ms)
 
     async def committed(self, group: str, queue: MessageQueue) -> int | None:
-        """Returns a group's committed offset of a queue; `None` if there is none."""
+        """Return a consumer group's committed offset for a queue, or None if it has none."""
         return await self._offsets.committed(group, queue)
 
     async def set_committed(self, group: str, queue: MessageQueue, offset: int) -> None:
-        """Sets a group's committed offset. Members that are running may overwrite it."""
+        """Set a consumer group's committed offset for a queue.
+
+        Running consumers may overwrite the offset. Use `move_offset` to move them as well.
+        """
         await self._offsets.commit(group, queue, offset)
 
     # --- consumer groups ------------------------------------------------------------------------
 
     async def create_group(self, config: GroupConfig) -> None:
-        """Creates a consumer group or changes an existing one, in all broker groups.
+        """Create or update a consumer group in all broker groups.
 
-        A group keeps its attributes, such as quotas, if none are given.
+        If `config.attributes` is empty, an existing group keeps its attributes, such as quotas.
         """
         validate_group(config.name)
 
@@ -361,14 +368,14 @@ class AsyncAdmin(AsyncLifetime):
         await everywhere(await self._broker_groups(None), put)
 
     async def delete_group(self, name: str, *, clean_offsets: bool = True) -> None:
-        """Deletes a consumer group, with its committed offsets if so wished."""
+        """Delete a consumer group and, if `clean_offsets` is true, its committed offsets."""
         header = DeleteGroupHeader(group=name, clean_offset=clean_offsets)
         await self._change_on_leaders(
             await self._broker_groups(None), RequestCode.DELETE_SUBSCRIPTION_GROUP, header
         )
 
     async def groups(self) -> list[GroupConfig]:
-        """Returns all consumer groups, by name."""
+        """Return the settings of all consumer groups, sorted by name."""
         found: dict[str, GroupConfig] = {}
         for group in await self._broker_groups(None):
             response = await self._session.call_leader(
@@ -378,7 +385,7 @@ class AsyncAdmin(AsyncLifetime):
         return [found[name] for name in sorted(found)]
 
     async def topic_consumers(self, topic: str) -> list[str]:
-        """Returns the names of groups that consume a topic, sorted."""
+        """Return the sorted names of the consumer groups that consume a topic."""
         found: set[str] = set()
         for group in await self._broker_groups(None):
             response = await self._session.call_leader(
@@ -390,7 +397,10 @@ class AsyncAdmin(AsyncLifetime):
         return sorted(found)
 
     async def consumer_progress(self, group: str, topic: str = "") -> list[QueueProgress]:
-        """Returns how far a consumer group has come in each queue it has offsets for."""
+        """Return a consumer group's progress in each queue for which it has an offset.
+
+        If `topic` is given, include only the queues of that topic.
+        """
         header = GetConsumeStatsHeader(consumer_group=group, topic=topic)
         progress: list[QueueProgress] = []
         for name in await self._broker_groups(None):
@@ -415,50 +425,55 @@ class AsyncAdmin(AsyncLifetime):
         *,
         queue: MessageQueue | None = None,
     ) -> dict[MessageQueue, int]:
-        """Moves a consumer group in all queues of a topic, or in one; members follow by themselves.
+        """Reset a consumer group's offsets in all queues of a topic, or in one queue.
 
         Args:
-            group: The group; none of its members need be online.
-            topic: The topic.
-            to: `EARLIEST`, `LATEST`, or a time in ms since the epoch: the first message stored at
-                or after it.
-            queue: Only this queue.
+            group: The consumer group. Its members may be online or offline.
+            topic: The topic whose offsets to reset.
+            to: `EARLIEST`, `LATEST`, or a time in ms since the epoch. A time selects the first
+                message stored at or after it.
+            queue: Reset only this queue.
 
         Returns:
             The next offset to consume, by queue.
 
         Raises:
-            BrokerResponseError: No such topic or queue, or a group that broadcasts.
-            InvalidParameterError: (definite) One queue of a group with members online, at an Apache
-                RocketMQ before 5.0, which cannot do that.
+            BrokerResponseError: The topic or queue does not exist, or the group is broadcasting.
+            InvalidParameterError: (definite) `to` is invalid. Also raised for a single queue on
+                Apache RocketMQ before 5.0 while members are online, which that version does not
+                support.
 
         Durability:
-            On return the move is committed by a majority of each broker group concerned; members
-            that run follow within moments, and what they commit from before is ignored.
+            On return, a majority of each affected broker group has committed the reset. Running
+            members move shortly afterwards, and their commits from before the reset are ignored.
         """
         if not isinstance(to, int):
             to = one_of(ConsumeFrom, to, "to")
             if to is ConsumeFrom.TIMESTAMP:
-                raise InvalidParameterError("give the time itself")
+                raise InvalidParameterError(
+                    "invalid reset target TIMESTAMP: pass the time in ms since the epoch instead"
+                )
             to = 0 if to is ConsumeFrom.EARLIEST else -1
         elif to < 0:
-            raise InvalidParameterError(f"{to} is not a time")
+            raise InvalidParameterError(
+                f"invalid reset time {to}: expected ms since the epoch, 0 or more"
+            )
         return await self._resets.reset(group, topic, to, queue)
 
     async def move_offset(self, group: str, queue: MessageQueue, offset: int) -> None:
-        """Moves a consumer group to an offset of one queue. Otherwise as `reset_offsets`."""
+        """Reset a consumer group to an exact offset in one queue. See `reset_offsets`."""
         await self._resets.reset(group, queue.topic, 0, queue, offset)
 
     async def clone_offsets(
         self, source: str, target: str, topic: str = "", *, offline: bool = True
     ) -> None:
-        """Moves a consumer group to where another one is.
+        """Copy one consumer group's offsets to another consumer group.
 
         Args:
-            source: The group to look at.
-            target: The group to move, as by `reset_offsets`.
-            topic: Only this topic; by default all that the source has offsets of.
-            offline: Also topics that the source's members online do not subscribe to.
+            source: The consumer group to copy from.
+            target: The consumer group to reset, as `reset_offsets` would.
+            topic: Copy only this topic. Defaults to every topic for which `source` has offsets.
+            offline: Include topics to which no online member of `source` subscribes.
         """
         header = CloneGroupOffsetHeader(
             source_group=source, target_group=target, topic=topic, offline=offline
@@ -468,7 +483,7 @@ class AsyncAdmin(AsyncLifetime):
         )
 
     async def consumer_connections(self, group: str) -> ConnectionList | None:
-        """Returns the members of a consumer group that are online; `None` if there are none."""
+        """Return the online members of a consumer group, or None if there are none."""
         header = GetConsumerConnectionsHeader(consumer_group=group)
         for name in await self._broker_groups(None):
             try:
@@ -488,15 +503,15 @@ class AsyncAdmin(AsyncLifetime):
     # --- messages -------------------------------------------------------------------------------
 
     async def message(self, message_id: str, topic: str | None = None) -> ReceivedMessage:
-        """Returns one message by either of its ids.
+        """Return a message by its offset message id or its unique key.
 
-        The two kinds look alike: an offset message id is tried first; a unique key needs the
-        topic.
+        The two kinds of id have the same format, so `message_id` is first tried as an offset
+        message id. Lookup by unique key requires `topic`.
 
         Raises:
             NotFoundError: (definite) There is no such message.
-            NotPermittedError: (definite) This user may not read it.
-            InvalidParameterError: (definite) Not an id.
+            NotPermittedError: (definite) This user may not read the message.
+            InvalidParameterError: (definite) `message_id` is malformed.
         """
         found = await self._find_by_offset_id(message_id)
         if found is not None:
@@ -519,14 +534,14 @@ class AsyncAdmin(AsyncLifetime):
         begin_ms: int = 0,
         end_ms: int = 2**63 - 1,
     ) -> list[ReceivedMessage]:
-        """Returns messages of a topic that have a key, oldest first.
+        """Return the messages of a topic that have the given key, oldest first.
 
         Args:
-            topic: The topic.
-            key: One of the keys given when sending, or the unique key.
-            unique: `key` is a unique key; duplicates of a send share it.
-            count_max: At most so many of each broker group.
-            begin_ms, end_ms: Only those stored in this time.
+            topic: The topic to search.
+            key: One of the keys set by the producer, or the unique key.
+            unique: Treat `key` as a unique key. Duplicates of a send share the unique key.
+            count_max: Maximum number of messages from each broker group.
+            begin_ms, end_ms: Range of store times to search, in ms since the epoch.
         """
         route = await self._session.route(topic, refresh=True)
         header = QueryMessageHeader(
@@ -546,7 +561,7 @@ class AsyncAdmin(AsyncLifetime):
                     raise
                 continue
             found += decode_messages(response.body, name)
-        # Index entries are hashes at some brokers: only the message itself tells.
+        # Some brokers index only the hash of a key, so filter out hash collisions.
         matching = [
             message
             for message in found
@@ -556,13 +571,13 @@ class AsyncAdmin(AsyncLifetime):
         return sorted(matching, key=lambda message: message.store_timestamp_ms)
 
     async def _find_by_offset_id(self, message_id: str) -> ReceivedMessage | None:
-        """Looks for an offset message id at the replicas that could hold it.
+        """Look up an offset message id on every replica that could have the message.
 
-        The replica that stored the message may be gone; its peers hold the same bytes at the same
-        place. An answer counts only if the message found has this very id.
+        The replica named in the id may be gone, but its peers store the same bytes at the same
+        physical offset. A result counts only if its offset message id matches.
 
         Raises:
-            NotPermittedError: (definite) It may be there, but this user may not read it.
+            NotPermittedError: (definite) The message may exist, but this user may not read it.
         """
         ip, port, offset = parse_offset_message_id(message_id)
         embedded = f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
@@ -595,23 +610,23 @@ class AsyncAdmin(AsyncLifetime):
     # --- cluster and replicas -------------------------------------------------------------------
 
     async def cluster(self) -> ClusterInfo:
-        """Returns all broker groups with their addresses; id 0 is the leader."""
+        """Return all broker groups with their replicas' addresses. Broker id 0 is the leader."""
         return await self._session.cluster_info()
 
     async def broker_runtime_info(self, address: str) -> dict[str, str]:
-        """Returns what one replica says of itself, as text by name."""
+        """Return the runtime statistics of the replica at `address`, as strings by name."""
         response = await self._call_address(address, RequestCode.GET_BROKER_RUNTIME_INFO)
         return decode_kv_table(response.body)
 
     async def transfer_leader(self, broker_name: str, replica_id: str | None = None) -> str:
-        """Hands the leadership of a broker group to one of its replicas.
+        """Transfer the leadership of a broker group to another replica.
 
         Args:
-            broker_name: The group.
-            replica_id: The replica; by default any that has the whole log.
+            broker_name: The broker group.
+            replica_id: The new leader. Defaults to any replica whose log is up to date.
 
         Returns:
-            The replica that leads now; empty if the old leader does not know it yet.
+            The new leader's id, or an empty string if the old leader does not know it yet.
         """
         await self._broker_groups([broker_name])
         header = TransferLeaderHeader(replica_id=replica_id or "")
@@ -619,7 +634,7 @@ class AsyncAdmin(AsyncLifetime):
         return answer.header(TransferLeaderResponse).replica_id
 
     async def replicas(self, broker_name: str) -> GroupConfiguration:
-        """Returns who belongs to a broker group, as its leader says."""
+        """Return the membership of a broker group, as reported by its leader."""
         await self._broker_groups([broker_name])
         answer = await self._session.call_leader(broker_name, RequestCode.GET_REPLICAS)
         return decode_group_configuration(answer.body)
@@ -627,23 +642,23 @@ class AsyncAdmin(AsyncLifetime):
     async def add_replica(
         self, broker_name: str, replica_id: str, address: str, raft_address: str
     ) -> GroupConfiguration:
-        """Adds a replica to a broker group: as a learner, which becomes a voter by itself.
+        """Add a replica to a broker group as a learner, which votes once it has caught up.
 
-        Its data directory must have been prepared for the incarnation that the answer gives it;
-        the command line does that.
+        The replica's data directory must be prepared for the incarnation in the returned
+        membership. The `dledger` command does this.
 
         Args:
-            broker_name: The group.
-            replica_id: A name that no replica of the group has.
-            address: Where clients will reach it.
-            raft_address: Where the other replicas will reach it.
+            broker_name: The broker group.
+            replica_id: An id that no replica of the broker group has.
+            address: The replica's address for clients.
+            raft_address: The replica's address for other replicas.
 
         Returns:
-            Who belongs to the group now.
+            The new membership.
 
         Raises:
-            BrokerResponseError: Refused; nothing has changed. So also if an attempt before, of
-                unknown outcome, has done it.
+            BrokerResponseError: The leader rejected the change. This also happens if an earlier
+                attempt with an unknown outcome already made the change.
         """
         await self._broker_groups([broker_name])
         header = AddReplicaHeader(replica_id=replica_id, address=address, raft_address=raft_address)
@@ -651,11 +666,13 @@ class AsyncAdmin(AsyncLifetime):
         return decode_group_configuration(answer.body)
 
     async def remove_replica(self, broker_name: str, replica_id: str) -> GroupConfiguration:
-        """Removes a replica from a broker group, for good: its data is of no use any more.
+        """Remove a replica from a broker group permanently, and return the new membership.
 
-        A leader hands the leadership over first.
+        The replica's data cannot be reused. If the replica is the leader, it transfers leadership
+        first.
 
-        Returns, raises: as `add_replica`.
+        Raises:
+            BrokerResponseError: As for `add_replica`.
         """
         await self._broker_groups([broker_name])
         header = RemoveReplicaHeader(replica_id=replica_id)
@@ -671,16 +688,16 @@ class AsyncAdmin(AsyncLifetime):
         header: msgspec.Struct | None,
         body: bytes = b"",
     ) -> None:
-        """Asks the leaders of broker groups for a change.
+        """Send a request that changes state to the leader of each broker group.
 
         Raises:
-            PartlyDoneError, DLedgerError: As `everywhere`.
+            PartlyDoneError, DLedgerError: As for `fan_out`.
         """
         call, doubt = self._session.call_leader, self._note_doubt
         await everywhere(groups, lambda name: call(name, code, header, body, on_doubt=doubt))
 
     def _note_doubt(self) -> None:
-        """For subclasses: an attempt of `_change_on_leaders` may have had an effect, and was not answered."""
+        """Record that an attempt at a change had an unknown outcome. A hook for subclasses."""
 
     async def _broker_groups(self, names: Sequence[str] | None) -> list[str]:
         known = await self._session.broker_names()

@@ -1,7 +1,4 @@
-"""The part of the admin client that is about consumer groups and their offsets.
-
-A consumer group's settings in one broker group.
-"""
+"""Lookup of a consumer group's settings in one broker group."""
 
 from __future__ import annotations
 
@@ -20,14 +17,14 @@ from dledger.remoting.headers import (
 
 _ABSENT = (
     ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-    ResponseCode.REQUEST_CODE_NOT_SUPPORTED,  # RocketMQ before 5.0 does not say
+    ResponseCode.REQUEST_CODE_NOT_SUPPORTED,  # RocketMQ before 5.0 lacks this request
 )
 
 
 async def group_config(
     session: ClientSession, broker_name: str, name: str, *, timeout_s: float | None = None
 ) -> GroupConfig | None:
-    """Returns a consumer group's settings, None if the broker group does not have it."""
+    """Return a consumer group's settings, or None if the broker group does not have them."""
     code, header = RequestCode.GET_SUBSCRIPTION_GROUP_CONFIG, GetGroupConfigHeader(group=name)
     try:
         answer = await session.call_leader(broker_name, code, header, timeout_s=timeout_s)

@@ -1,8 +1,7 @@
-"""The dead letters of consumer groups: looking at them, and giving them another chance.
+"""Reading and replaying the dead letters of consumer groups.
 
-A dead letter that is replayed goes to the retry topic of its group by default, so that this group
-gets it again, under its original topic, and no other; or to its original topic, where every group
-gets it. It stays among the dead letters as well: what was replayed is remembered as an offset.
+A dead letter is replayed either to its consumer group's retry topic or to its original topic.
+Replaying does not remove it from the dead-letter queue; replay progress is stored as an offset.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _HISTORY: Final = "DL_RETRY_HISTORY"
 _PULL_COUNT: Final = 64
 _PULL_BYTES: Final = 1024 * 1024
 
-# What brokers and consumers noted on the way; the producer's own properties are the others.
+# Properties added by brokers and consumers. All other properties come from the producer.
 _OF_DELAYS = {
     Property.DELAY,
     Property.TIMER_DELAY_SECONDS,
@@ -52,20 +51,25 @@ _OF_RETRIES = {
 
 
 class ReplayTarget(Enum):
-    """Who gets a dead letter again."""
+    """Destination of a replayed dead letter.
+
+    `GROUP` is the consumer group's retry topic: only that group receives the message again, under
+    its original topic. `TOPIC` is the original topic: every consumer group receives the message
+    again.
+    """
 
     GROUP = "group"
     TOPIC = "topic"
 
 
 class DeadLetterQueue(msgspec.Struct, frozen=True):
-    """A group's dead letters in one queue.
+    """One dead-letter queue of a consumer group.
 
     Attributes:
         group: The consumer group.
-        queue: Where they are.
-        offset_min, offset_max: The queue's bounds.
-        replayed: Offset up to which they were replayed; `None` if none ever was.
+        queue: The queue in the group's dead-letter topic.
+        offset_min, offset_max: The oldest retained offset, and the offset after the newest.
+        replayed: The offset of the next dead letter to replay, or None if none was replayed.
     """
 
     group: str
@@ -76,25 +80,25 @@ class DeadLetterQueue(msgspec.Struct, frozen=True):
 
     @property
     def count(self) -> int:
-        """Dead letters held."""
+        """Number of retained dead letters."""
         return self.offset_max - self.offset_min
 
     @property
     def waiting(self) -> int:
-        """Dead letters not replayed yet."""
+        """Number of dead letters that have not been replayed."""
         return self.offset_max - max(self.offset_min, self.replayed or 0)
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
-    """A message that its group could not process.
+    """A message that a consumer group failed to process.
 
     Attributes:
-        message: As it lies in the dead-letter topic.
+        message: The message as stored in the dead-letter topic.
         group: The consumer group.
-        original_topic: Where it was sent to.
-        original_message_id: Offset id of its first copy, empty if unknown.
-        reason: What the consumer said last; empty if it said nothing.
-        failed_at_ms: Times of the failures, as far as they were noted.
+        original_topic: The topic to which the message was first sent.
+        original_message_id: Offset message id of the original, or empty if unknown.
+        reason: The consumer's reason for the last failure, or empty if it gave none.
+        failed_at_ms: Times of the recorded failures, in ms since the epoch.
     """
 
     message: ReceivedMessage
@@ -106,9 +110,9 @@ class DeadLetter(msgspec.Struct, frozen=True):
 
 
 class DeadLetters:
-    """Reads and replays dead letters. Made by `AsyncAdmin.dead_letters`.
+    """Interface for reading and replaying dead letters, from `AsyncAdmin.dead_letters`.
 
-    Errors as `AsyncAdmin`.
+    Methods raise the same errors as `AsyncAdmin`.
     """
 
     def __init__(self, session: ClientSession) -> None:
@@ -117,7 +121,7 @@ class DeadLetters:
         self._puller = Puller(session, REPLAY_GROUP)
 
     async def queues(self, group: str) -> list[DeadLetterQueue]:
-        """Returns the queues of a group's dead letters; none if it never had any."""
+        """Return a consumer group's dead-letter queues, or an empty list if it has none."""
         validate_group(group)
         try:
             route = await self._session.route(DEAD_LETTER_PREFIX + group, refresh=True)
@@ -135,11 +139,11 @@ class DeadLetters:
         ]
 
     async def read(self, queue: DeadLetterQueue, start: int = 0) -> AsyncIterator[DeadLetter]:
-        """Yields the dead letters of a queue from an offset up to the end as it was.
+        """Yield the dead letters of a queue from `start` up to `queue.offset_max`.
 
         Args:
-            queue: From `queues`.
-            start: Offset of the first one wanted; by default the oldest held.
+            queue: A queue returned by `queues`.
+            start: The first offset to read. Defaults to the oldest retained dead letter.
         """
         subscription = subscribe(queue.queue.topic, "*", 0)
         at = max(start, queue.offset_min)
@@ -153,18 +157,21 @@ class DeadLetters:
                 suspend_s=0,
             )
             if result.status is not PullStatus.FOUND and result.next_offset <= at:
-                raise NotFoundError(f"{queue.queue.topic} ends at {at}, not {queue.offset_max}")
+                raise NotFoundError(
+                    f"{queue.queue.topic} ends at offset {at}: expected messages up to "
+                    f"{queue.offset_max}"
+                )
             for message in result.messages:
                 if message.queue_offset < queue.offset_max:
                     yield dead_letter(queue.group, message)
             at = result.next_offset
 
     async def replay(self, letter: DeadLetter, target: ReplayTarget) -> None:
-        """Sends a dead letter again, as if it had never failed.
+        """Send a dead letter to `target` with its redelivery count reset.
 
         Durability:
-            On return it is committed by a majority. After an error of unknown outcome it may be
-            there all the same, and replaying again make it come twice.
+            On return, a majority has committed the message. After an error with an unknown outcome
+            the message may have been stored, so another replay may duplicate it.
         """
         target = one_of(ReplayTarget, target, "target")
         message = letter.message
@@ -191,16 +198,16 @@ class DeadLetters:
         )
 
     async def note_replayed(self, queue: DeadLetterQueue, offset: int) -> None:
-        """Remembers that the dead letters before an offset were replayed.
+        """Record that the dead letters before `offset` have been replayed.
 
         Durability:
-            On return it is committed by a majority.
+            On return, a majority has committed the offset.
         """
         await self._offsets.commit(REPLAY_GROUP, queue.queue, offset)
 
 
 def dead_letter(group: str, message: ReceivedMessage) -> DeadLetter:
-    """Returns what a message in a dead-letter topic says of itself."""
+    """Build a `DeadLetter` from the properties of a message in a dead-letter topic."""
     named = message.properties
     times = [word for word in named.get(_HISTORY, "").split(",") if word.isascii()]
     return DeadLetter(

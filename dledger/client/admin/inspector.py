@@ -1,4 +1,4 @@
-"""What became of a message, and attributes of topics and groups. Part of the admin client."""
+"""Delivery history of a message, and changes to topic and consumer group attributes."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ _ASK_S = 2.0
 
 
 class ReplicaCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """What one replica says of a message.
+    """State of a message on one replica.
 
     Attributes:
-        address: Of the replica.
-        replica_id: Its id; empty if it did not answer.
-        holds: Whether it has the message in its log, applied; None: it did not answer.
-        is_durable: Whether it has it on disk.
-        is_leader: Whether it leads.
+        address: The replica's address.
+        replica_id: The replica's id, or empty if it did not report one.
+        holds: Whether the replica has applied the message, or None if it did not respond.
+        is_durable: Whether the replica has synced the message to disk.
+        is_leader: Whether the replica is the leader.
     """
 
     address: str
@@ -51,14 +51,15 @@ class ReplicaCopy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupView(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a message in one consumer group.
+    """Delivery state of a message in one consumer group.
 
     Attributes:
-        group: The group.
-        consumer_offset: Where it is in the message's queue.
-        is_passed: Whether it has gone past the message: consumed it, handed it back or filtered it.
-        retries: Copies waiting or tried in its retry topic, oldest first.
-        dead_letters: Copies among its dead letters.
+        group: The consumer group.
+        consumer_offset: The group's committed offset in the message's queue.
+        is_passed: Whether the offset is past the message. The group then consumed the message, sent
+            it back for redelivery or filtered it out.
+        retries: Copies of the message in the group's retry topic, oldest first.
+        dead_letters: Copies of the message in the group's dead-letter topic.
     """
 
     group: str
@@ -69,14 +70,14 @@ class GroupView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
-    """All that the cluster knows of a message.
+    """Replication and delivery state of a message.
 
     Attributes:
-        message: As stored.
-        index: Log index of its entry; None if no replica could say.
-        term: Raft term of its entry.
-        replicas: Every replica of its broker group.
-        groups: The consumer groups that consume its topic.
+        message: The stored message.
+        index: Raft log index of the message's entry, or None if no replica reported it.
+        term: Raft term of the message's entry, or None if no replica reported it.
+        replicas: The state on each replica of the message's broker group.
+        groups: The state in each consumer group that consumes the topic.
     """
 
     message: ReceivedMessage
@@ -87,26 +88,29 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Inspector:
-    """Made by `AsyncAdmin.inspector`. Errors as there."""
+    """Interface for tracing messages and changing attributes, from `AsyncAdmin.inspector`.
+
+    Methods raise the same errors as `AsyncAdmin`.
+    """
 
     def __init__(self, session: ClientSession, admin: AsyncAdmin) -> None:
         self._session = session
         self._admin = admin
 
     async def explain(self, message_id: str, topic: str | None = None) -> Explanation:
-        """Returns what became of a message.
+        """Return the replication and delivery state of the message with this id.
 
         Args:
-            message_id: Either of its ids.
-            topic: Needed with a unique key.
+            message_id: An offset message id or a unique key.
+            topic: The message's topic. Required with a unique key.
 
         Raises:
-            NotFoundError, InvalidParameterError: As `AsyncAdmin.message`.
+            NotFoundError, InvalidParameterError: As for `AsyncAdmin.message`.
         """
         return await self.explain_message(await self._admin.message(message_id, topic))
 
     async def explain_message(self, message: ReceivedMessage) -> Explanation:
-        """Returns what became of a message that was read from its queue."""
+        """Return the replication and delivery state of a message read from its queue."""
         info = await self._session.cluster_info()
         data = info.brokers.get(message.broker_name)
         addresses = sorted(data.addresses.values()) if data is not None else []
@@ -125,31 +129,36 @@ class Inspector:
         )
 
     async def group(self, name: str) -> GroupConfig:
-        """Returns the settings of a consumer group.
+        """Return the settings of a consumer group.
 
         Raises:
-            GroupNotFoundError: (definite) No broker group has it.
+            GroupNotFoundError: (definite) No broker group has the consumer group.
         """
         for broker_name in await self._session.broker_names():
             config = await group_config(self._session, broker_name, name)
             if config is not None:
                 return config
-        for config in await self._admin.groups():  # brokers before 5.0 tell of none alone
+        for config in await self._admin.groups():  # RocketMQ before 5.0 can only list all
             if config.name == name:
                 return config
         raise GroupNotFoundError(f"no broker has consumer group {name}")
 
     async def change_topic(self, name: str, changes: Mapping[str, str | None]) -> None:
-        """Sets attributes of a topic in all broker groups that have it; None removes one.
+        """Set a topic's attributes in every broker group that has the topic.
+
+        A value of None removes the attribute.
 
         Raises:
-            TopicNotFoundError: (definite) No group has it.
-            InvalidParameterError: (definite) A name or value cannot be an attribute.
+            TopicNotFoundError: (definite) No broker group has the topic.
+            InvalidParameterError: (definite) A name or value contains a reserved character.
         """
         parts = []
         for key, value in changes.items():
             if "," in key + (value or "") or "=" in key:
-                raise InvalidParameterError(f"attribute {key!r} must not hold ',' or '='")
+                raise InvalidParameterError(
+                    f"invalid attribute {key!r}: a name must not contain ',' or '=', and "
+                    "a value must not contain ','"
+                )
             parts.append(f"-{key}" if value is None else f"+{key}={value}")
         configs = await self._admin.topic(name)
 
@@ -160,10 +169,12 @@ class Inspector:
         await everywhere(configs, change)
 
     async def change_group(self, name: str, changes: Mapping[str, str | None]) -> None:
-        """Sets attributes of a consumer group in all broker groups that have it.
+        """Set a consumer group's attributes in every broker group that has the consumer group.
+
+        A value of None removes the attribute.
 
         Raises:
-            GroupNotFoundError: (definite) No broker group has it.
+            GroupNotFoundError: (definite) No broker group has the consumer group.
         """
 
         async def change(broker_name: str) -> bool:
@@ -181,7 +192,7 @@ class Inspector:
         if not any(found.values()):
             raise GroupNotFoundError(f"no broker has consumer group {name}")
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     async def _locate(
         self, address: str, message: ReceivedMessage
@@ -230,4 +241,4 @@ class Inspector:
                 topic, message.unique_key, unique=True, count_max=_COPIES_MAX
             )
         except (RouteNotFoundError, BrokerResponseError):
-            return []  # nothing was ever handed back
+            return []  # the topic does not exist until a message fails

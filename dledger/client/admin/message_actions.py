@@ -1,7 +1,8 @@
-"""What a person does about a message that a consumer group does not consume.
+"""Operator actions on a message that a consumer group fails to consume.
 
-None of this loses a message. Some may be processed twice: one that is retried, if its group gets it
-at the same moment by itself; and those that a group finishes while it is moved past another one.
+No action loses a message, but two can cause duplicates. A manual retry can race with the scheduled
+redelivery. Moving a group past a message can redeliver the messages that the group finishes at the
+same time.
 """
 
 from __future__ import annotations
@@ -38,11 +39,14 @@ if TYPE_CHECKING:
     from dledger.client.admin.offset_resets import OffsetResets
 
 _SENDER = "TOOLS_PRODUCER"
-_DEAD = -1  # instead of a delay level
+_DEAD = -1  # the delay level that requests dead-lettering
 
 
 class Interventions:
-    """Made by `AsyncAdmin.interventions`. Errors as there."""
+    """Interface for operator actions on single messages, from `AsyncAdmin.interventions`.
+
+    Methods raise the same errors as `AsyncAdmin`.
+    """
 
     def __init__(self, session: ClientSession, admin: AsyncAdmin, resets: OffsetResets) -> None:
         self._session = session
@@ -50,10 +54,10 @@ class Interventions:
         self._resets = resets
 
     async def retry(self, group: str, message: ReceivedMessage) -> None:
-        """Has a group get a message at once, and no more at the time for which it was due.
+        """Redeliver a message to a consumer group now, and cancel its scheduled redelivery.
 
         Durability:
-            On return it lies in the group's retry topic, committed by a majority.
+            On return, a majority has committed the message to the group's retry topic.
         """
         await self._send_back(Operation.RETRY, group, message, delay_ms=0)
         for parts in (await self._admin.waiting().timers(RETRY_PREFIX + group)).found.items():
@@ -66,10 +70,12 @@ class Interventions:
                     await self._recall(handle)
 
     async def skip(self, group: str, message: ReceivedMessage) -> None:
-        """Has a group go on behind a message, which must be the next one of its queue.
+        """Move a consumer group past a message, which must be the next in its queue.
+
+        Do nothing if the group is already past the message.
 
         Raises:
-            InvalidParameterError: (definite) It is not the next one: others would be skipped, too.
+            InvalidParameterError: (definite) Earlier messages would be skipped as well.
         """
         queue = MessageQueue(message.topic, message.broker_name, message.queue_id)
         at = await self._admin.committed(group, queue)
@@ -81,10 +87,10 @@ class Interventions:
         await self._move_past(Operation.SKIP, group, queue, message)
 
     async def give_up(self, group: str, message: ReceivedMessage) -> None:
-        """Puts a message among a group's dead letters, and has the group go on behind it.
+        """Dead-letter a message and move the consumer group past it.
 
         Raises:
-            InvalidParameterError: (definite) As `skip`.
+            InvalidParameterError: (definite) The message is not the next in its queue.
         """
         queue = MessageQueue(message.topic, message.broker_name, message.queue_id)
         at = await self._admin.committed(group, queue)
@@ -96,17 +102,17 @@ class Interventions:
         await self._move_past(Operation.GIVE_UP, group, queue, message)
 
     async def send(self, message: Message, *, original_id: str = "") -> None:
-        """Sends a message. After an error of unknown outcome it may be there all the same.
+        """Send a message. After an error with an unknown outcome, it may have been stored.
 
         Args:
-            message: The message.
-            original_id: For the audit log: the message of which this one is an edited copy.
+            message: The message to send.
+            original_id: If the message is an edited copy, the original's id, for the audit log.
         """
         validate_topic(message.topic)
         route = await self._session.route(message.topic, refresh=True)
         names = sorted({queue.broker_name for queue in route.publish_queues})
         if not names:
-            raise RouteNotFoundError(f"{message.topic} cannot be written")
+            raise RouteNotFoundError(f"topic {message.topic} has no writable queue")
         header = SendMessageHeaderV2(
             producer_group=_SENDER,
             topic=message.topic,
@@ -157,4 +163,4 @@ class Interventions:
             await self._session.call_leader(handle.broker_name, RequestCode.RECALL_MESSAGE, header)
         except (NotFoundError, BrokerResponseError) as error:
             if not error.definite:
-                raise  # it may come twice, and the caller should know
+                raise  # the message may be delivered twice, so report the error

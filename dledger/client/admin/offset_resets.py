@@ -1,8 +1,8 @@
-"""Moves consumer groups, also where brokers know less of it than ours do.
+"""Offset resets, with fallbacks for Apache RocketMQ brokers.
 
-Brokers of Apache RocketMQ only tell members that are online; without any they refuse (206), and
-whoever asked commits offsets instead, as its own tools do. Before 5.0 they overlook that a single
-queue is meant and move the whole topic; so they are never asked that.
+Apache's brokers only notify online members. If there are none, they respond with
+CONSUMER_NOT_ONLINE and the client commits the offsets itself, as Apache's tools do. Before 5.0 they
+ignore the queue id and reset the whole topic, so they never get a request for a single queue.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from dledger.remoting.admin_headers import ResetOffsetHeader
 from dledger.remoting.bodies import decode_offset_table
 from dledger.remoting.headers import GetConsumerConnectionsHeader, to_ext
 
-_EARLIEST, _LATEST = 0, -1  # times with a meaning of their own
+_EARLIEST, _LATEST = 0, -1  # sentinel timestamps
 _NOBODY = (ResponseCode.CONSUMER_NOT_ONLINE, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
 
 
 class OffsetResets:
-    """Part of `AsyncAdmin`; errors as there."""
+    """Implementation of the offset resets of `AsyncAdmin`."""
 
     def __init__(self, session: ClientSession, offsets: Offsets) -> None:
         self._session = session
@@ -41,14 +41,14 @@ class OffsetResets:
         offset: int | None = None,
         audit: Mapping[str, str] | None = None,
     ) -> dict[MessageQueue, int]:
-        """Moves a group to a time, in all queues of a topic or in one, or to an offset of one.
+        """Reset a consumer group's offsets to a time, or one queue's offset to a given value.
 
         Args:
-            group, topic: What to move, where.
-            timestamp_ms: 0: the beginning; -1: the end.
-            queue: Only this queue.
-            offset: Instead of the time; only with `queue`.
-            audit: From `Operation.fields`, if the reset is part of another operation.
+            group, topic: The consumer group and the topic to reset.
+            timestamp_ms: The target time; 0 selects the earliest offset and -1 the latest.
+            queue: Reset only this queue.
+            offset: The target offset, instead of a time. Requires `queue`.
+            audit: The result of `Operation.fields`, if the reset is part of another operation.
 
         Returns:
             The next offset to consume, by queue.
@@ -88,7 +88,7 @@ class OffsetResets:
     async def _commit(
         self, group: str, queues: list[MessageQueue], timestamp_ms: int, offset: int | None
     ) -> dict[MessageQueue, int]:
-        """Sets committed offsets, for a group without members online."""
+        """Commit the target offsets directly, for a consumer group with no online member."""
         start = {_EARLIEST: ConsumeFrom.EARLIEST, _LATEST: ConsumeFrom.LATEST}.get(
             timestamp_ms, ConsumeFrom.TIMESTAMP
         )

@@ -1,8 +1,8 @@
-"""An admin client that makes do with the broker groups that serve, and says which do not.
+"""Admin client that skips unavailable broker groups and reports them.
 
-Applications use `AsyncAdmin`: there a group without a leader makes a call fail, and a group that no
-replica is registered of is none. A person at a command line would rather see what there is, and be
-told what is missing.
+With `AsyncAdmin`, a broker group without a leader fails the call, and a broker group with no
+registered replica is invisible. The CLI and the web console instead show partial results and name
+the missing broker groups.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ from dledger.remoting.bodies import ClusterInfo, decode_kv_table
 from dledger.remoting.headers import to_ext
 from dledger.remoting.nameserver_headers import DeleteKvConfigHeader, GetKvListHeader
 
-_PATIENCE_S = 5.0  # an election takes about one
+_PATIENCE_S = 5.0  # an election takes about 1 s
 
 
 class PartialSession(ClientSession):
-    """Leaves out the broker groups that `look` has found not to serve.
+    """Session that skips the broker groups that `check_availability` found unavailable.
 
     Attributes:
-        missing: These, each with the reason.
+        missing: The reason for each unavailable broker group, by name.
     """
 
     missing: Mapping[str, str] = MappingProxyType({})
 
     async def look(self) -> None:
-        """Finds out which of the cluster's broker groups serve.
+        """Probe every broker group and update `missing`.
 
         Raises:
-            DLedgerError: No nameserver answers.
+            DLedgerError: No nameserver responds.
         """
         registered = (await self.cluster_info()).brokers
         deadline = asyncio.get_running_loop().time() + _PATIENCE_S
@@ -62,20 +62,20 @@ class PartialSession(ClientSession):
         }
 
     async def broker_names(self) -> list[str]:
-        """Returns the names of the broker groups that serve, sorted.
+        """Return the sorted names of the available broker groups.
 
         Raises:
-            ConnectFailedError: (definite) None does.
+            ConnectFailedError: (definite) No broker group is available.
         """
         names = [name for name in await super().broker_names() if name not in self.missing]
         if self.missing and not names:
-            raise ConnectFailedError("no broker group serves")
+            raise ConnectFailedError("no broker group is available")
         return names
 
     async def route(
         self, topic: str, *, guess_queues: int = 0, refresh: bool = False
     ) -> TopicRoute:
-        """Returns the part of a topic's route that can be used."""
+        """Return a topic's route without the unavailable broker groups."""
         route = await super().route(topic, guess_queues=guess_queues, refresh=refresh)
         return replace(
             route,
@@ -86,22 +86,22 @@ class PartialSession(ClientSession):
         )
 
     async def _what_lacks(self, name: str, addresses: list[str], deadline: float) -> str:
-        """Returns why a group does not serve; empty if it does.
+        """Return the reason why a broker group is unavailable, or "" if it is available.
 
         Raises:
-            NotAdmittedError: (definite) None of its replicas lets this client in.
+            NotAdmittedError: (definite) Authentication failed on every replica.
         """
-        for _ in range(2):  # a pause of this machine looks like replicas that do not answer
+        for _ in range(2):  # try twice: a local pause looks like unresponsive replicas
             answers = await asyncio.gather(*map(self._probe, addresses), return_exceptions=True)
             strangers = [answer for answer in answers if isinstance(answer, NotAdmittedError)]
             if strangers and len(strangers) == len(answers):
                 raise strangers[0]
             if not all(isinstance(answer, ConnectFailedError) for answer in answers):
-                return "" if await self._is_led(name, deadline) else "nobody leads it"
-        return "none of its replicas answers"
+                return "" if await self._is_led(name, deadline) else "it has no leader"
+        return "none of its replicas responds"
 
     async def _is_led(self, broker_name: str, deadline: float) -> bool:
-        """Whether a replica says that it leads a group, in time."""
+        """Return whether a replica confirms before the deadline that it is the leader."""
         loop = asyncio.get_running_loop()
         while loop.time() < deadline:
             try:
@@ -119,7 +119,7 @@ class PartialSession(ClientSession):
         return False
 
     async def _remembered(self) -> list[str]:
-        """Returns all broker groups that ever registered; other nameservers than ours know none."""
+        """Return every broker group that ever registered. Apache's nameservers report none."""
         header = GetKvListHeader(namespace=BROKER_GROUPS_NAMESPACE)
         try:
             answer = await self.ask_nameserver(RequestCode.GET_KVLIST_BY_NAMESPACE, to_ext(header))
@@ -129,37 +129,39 @@ class PartialSession(ClientSession):
 
 
 class PartialAdmin(AsyncAdmin):
-    """Administers the part of a cluster that serves; see the module."""
+    """Admin client that operates on the available broker groups only."""
 
     _session: PartialSession
     _session_type = PartialSession
 
     async def look(self) -> Mapping[str, str]:
-        """Finds out which broker groups do not serve, and leaves them out from now on.
+        """Find the unavailable broker groups and skip them in later calls.
 
         Returns:
-            These, each with the reason.
+            The reason for each unavailable broker group, by name.
 
         Raises:
-            DLedgerError: No nameserver answers.
+            DLedgerError: No nameserver responds.
         """
         await self._session.look()
         return self._session.missing
 
     async def cluster(self) -> ClusterInfo:
-        """Returns the broker groups that serve, with their addresses; id 0 is the leader."""
+        """Return the available broker groups with their addresses. Broker id 0 is the leader."""
         info = await super().cluster()
         missing = self._session.missing
         brokers = {name: data for name, data in info.brokers.items() if name not in missing}
         return msgspec.structs.replace(info, brokers=brokers)
 
     async def forget(self, broker_name: str) -> None:
-        """Makes the nameservers forget a broker group that will not come back.
+        """Remove a decommissioned broker group from the nameservers.
 
         Raises:
-            InvalidParameterError: (definite) A replica of it is registered, or none ever was.
+            InvalidParameterError: (definite) A replica of the broker group is still registered.
         """
         if broker_name in (await self._session.cluster_info()).brokers:
-            raise InvalidParameterError(f"replicas of {broker_name} run; stop them first")
+            raise InvalidParameterError(
+                f"replicas of {broker_name} are still running; stop them first"
+            )
         header = DeleteKvConfigHeader(namespace=BROKER_GROUPS_NAMESPACE, key=broker_name)
         await self._session.every_nameserver(RequestCode.DELETE_KV_CONFIG, header)

@@ -1,4 +1,4 @@
-"""The part of the admin client that is about topics."""
+"""Check that a topic's route reflects its settings. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dledger.model import TopicConfig
 
 
 def route_has_queues(route: TopicRoute, group: str, config: TopicConfig) -> bool:
-    """Whether a route has the queues that a broker group has of its topic."""
+    """Return whether a route lists all queues that `config` gives the topic in a broker group."""
     if not config.permission & Permission.READ:
         return group in route.groups
     count = sum(queue.broker_name == group for queue in route.subscribe_queues)

@@ -1,4 +1,4 @@
-"""Topics across broker groups: extending them to a new group, and fixing where keys go."""
+"""Placement of topics: extension to a new broker group, and order topics."""
 
 from __future__ import annotations
 
@@ -23,32 +23,31 @@ _QUEUES_MAX = 65_536
 
 
 class Topology:
-    """Made by `AsyncAdmin.topology`. Errors as there."""
+    """Interface for placing topics in broker groups, from `AsyncAdmin.topology`.
+
+    Methods raise the same errors as `AsyncAdmin`.
+    """
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
 
     async def topics(self, broker_name: str) -> dict[str, TopicConfig]:
-        """Returns the topics of one broker group, its own system topics included, by name."""
+        """Return the topics of one broker group by name, including system topics."""
         response = await self._session.call_leader(broker_name, RequestCode.GET_ALL_TOPIC_CONFIG)
         return dict(decode_topic_table(response.body).topics)
 
     async def extend(self, broker_name: str, configs: Iterable[TopicConfig]) -> list[str]:
-        """Creates topics, as they are elsewhere, in a broker group that lacks them.
+        """Create the given topics in a broker group, leaving existing topics unchanged.
 
-        Producers and consumers that run notice with their next look at the route, within 30 s by
-        default. Keys of a topic that is not an order topic then lie on other queues than before:
-        what was sent before the change may be consumed after what is sent later.
-
-        Args:
-            broker_name: The group.
-            configs: The topics; one that the group has already stays as it is.
+        Running clients see the new queues at their next route refresh, within 30 s by default.
+        Unless the topic is an order topic, keys then map to different queues, so a message sent
+        before the change may be consumed after a later message with the same key.
 
         Returns:
-            The topics created.
+            The names of the created topics.
 
         Durability:
-            On return they are committed by a majority of the group.
+            On return, a majority of the broker group has committed the topics.
         """
         there = await self.topics(broker_name)
         created: list[str] = []
@@ -63,7 +62,7 @@ class Topology:
         return created
 
     async def extend_groups(self, broker_name: str, configs: Iterable[GroupConfig]) -> None:
-        """Creates consumer groups, or changes them to these settings, in one broker group."""
+        """Create or update consumer groups in one broker group."""
         for config in configs:
             await self._session.call_leader(
                 broker_name,
@@ -73,20 +72,22 @@ class Topology:
             )
 
     async def set_order(self, topic: str, queues: Mapping[str, int]) -> None:
-        """Makes a topic an order topic: its keys go to these queues, whoever is up or added.
+        """Make a topic an order topic, whose keys always map to a fixed set of queues.
 
-        Order before availability: while a group is down, keys of its queues cannot be sent, instead
-        of going to other queues.
+        This favors order over availability. While a broker group is down, sends with keys that map
+        to its queues fail instead of going to other queues. Adding a broker group does not change
+        the mapping.
 
         Args:
-            topic: The topic.
-            queues: Broker group to number of queues; empty makes it an ordinary topic again.
+            topic: The topic's name.
+            queues: Number of queues by broker group. If empty, the topic becomes an ordinary topic
+                again.
 
         Raises:
-            InvalidParameterError: (definite) A count that makes no sense.
+            InvalidParameterError: (definite) A broker group name or a queue count is invalid.
 
         Durability:
-            On return every nameserver has it on disk, if it keeps a data directory.
+            On return, every nameserver with a data directory has the setting on disk.
         """
         validate_topic(topic)
         if not queues:
@@ -95,7 +96,10 @@ class Topology:
             return
         for name, count in queues.items():
             if not name or set(name) & set(":; ") or not 0 < count <= _QUEUES_MAX:
-                raise InvalidParameterError(f"{name}:{count} is no part of an order topic")
+                raise InvalidParameterError(
+                    f"invalid queue specification {name}:{count}: expected "
+                    f"BROKER_GROUP:COUNT, with COUNT from 1 to {_QUEUES_MAX}"
+                )
         value = ";".join(f"{name}:{count}" for name, count in queues.items())
         await self._session.every_nameserver(
             RequestCode.PUT_KV_CONFIG,
@@ -103,7 +107,7 @@ class Topology:
         )
 
     async def order(self, topic: str) -> dict[str, int]:
-        """Returns an order topic's queues by broker group; empty for other topics."""
+        """Return an order topic's queue counts by broker group; empty for other topics."""
         header = GetKvConfigHeader(namespace=ORDER_TOPIC_NAMESPACE, key=topic)
         try:
             response = await self._session.ask_nameserver(RequestCode.GET_KV_CONFIG, header)

@@ -1,4 +1,4 @@
-"""Users of a cluster, and what they may do. The same in all its broker groups."""
+"""Management of users and their access rules, which are the same in all broker groups."""
 
 from __future__ import annotations
 
@@ -23,14 +23,13 @@ from dledger.remoting.commands import Ext
 
 @dataclass(frozen=True, kw_only=True)
 class UserRule:
-    """What a user may do, or may not, on one resource.
+    """A rule that allows or denies actions on one resource.
 
     Attributes:
-        resource: `Topic:name`, `Group:name`, `Cluster:*`, `*`; with `*` at the end: all that begin
-            so.
-        actions: Of Pub, Sub, Create, Update, Delete, Get, List, All.
-        sources: Addresses and networks that it holds for; none: for all.
-        allow: Whether it allows.
+        resource: `Topic:name`, `Group:name`, `Cluster:*` or `*`. A trailing `*` matches any suffix.
+        actions: Any of Pub, Sub, Create, Update, Delete, Get, List and All.
+        sources: Client addresses and networks to which the rule applies. Empty means all.
+        allow: True to allow the actions, False to deny them.
     """
 
     resource: str
@@ -41,10 +40,11 @@ class UserRule:
 
 @dataclass(frozen=True, kw_only=True)
 class UserDescription:
-    """A user, and where his record is not what it is elsewhere.
+    """A user with its access rules.
 
     Attributes:
-        missing: Broker groups that do not have him as described.
+        is_super: Whether the user has every permission.
+        missing: Broker groups in which the user is absent or differs from this description.
     """
 
     name: str
@@ -55,19 +55,19 @@ class UserDescription:
 
 
 def checked_rule(rule: UserRule) -> Rule:
-    """Returns a rule as brokers have it.
+    """Validate a rule and convert it to the brokers' representation.
 
     Raises:
-        InvalidParameterError: A part means nothing.
+        InvalidParameterError: The resource, an action or a source is invalid.
     """
     return make_rule(rule.resource, rule.actions, rule.sources, allow=rule.allow)
 
 
 def merged_rules(held: Sequence[UserRule], added: Sequence[UserRule]) -> Sequence[UserRule]:
-    """Returns the rules on the resources of `added`: all that were held there, and these.
+    """Merge `added` with the existing rules for the same resources, and return the result.
 
     Raises:
-        InvalidParameterError: One means nothing.
+        InvalidParameterError: A rule is invalid.
     """
     made = [checked_rule(rule) for rule in added]
     resources = {rule.resource for rule in made}
@@ -83,13 +83,16 @@ def merged_rules(held: Sequence[UserRule], added: Sequence[UserRule]) -> Sequenc
 
 
 class Users:
-    """Part of `AsyncAdmin`; errors as there. Changes reach all broker groups, or say which not."""
+    """Interface for managing users and their rules, from `AsyncAdmin.users`.
+
+    Changes go to every broker group. Methods raise the same errors as `AsyncAdmin`.
+    """
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
 
     async def list(self) -> list[UserDescription]:
-        """Returns all users but the cluster's own, by name."""
+        """Return all users except the internal cluster user, sorted by name."""
         found = await everywhere(await self._session.broker_names(), self._of_group)
         described: dict[str, UserDescription] = {}
         for users in found.values():
@@ -108,7 +111,7 @@ class Users:
         ]
 
     async def create(self, name: str, secret: str, *, is_super: bool = False) -> None:
-        """Makes a user. His secret is sent: use TLS, or a network without strangers."""
+        """Create a user. The request contains the secret, so use TLS or a trusted network."""
         await self._put(Code.AUTH_CREATE_USER, name, secret=secret, is_super=is_super)
 
     async def update(
@@ -120,14 +123,14 @@ class Users:
         is_super: bool | None = None,
         is_enabled: bool | None = None,
     ) -> None:
-        """Changes what is given.
+        """Change a user's settings. Arguments that are None stay unchanged.
 
         Args:
-            name: The user.
-            secret: His new one.
-            grace_ms: For how long the one before still counts.
-            is_super: Whether he may do everything.
-            is_enabled: Whether he may do anything.
+            name: The user's name.
+            secret: The new secret.
+            grace_ms: How long the previous secret remains valid.
+            is_super: Whether the user has every permission.
+            is_enabled: Whether the user may connect and send requests.
         """
         await self._put(
             Code.AUTH_UPDATE_USER,
@@ -139,33 +142,33 @@ class Users:
         )
 
     async def delete(self, name: str) -> None:
-        """Removes a user and his rules."""
+        """Delete a user and its rules."""
         await self._tell(Code.AUTH_DELETE_USER, {"username": name})
 
     async def grant(self, name: str, rules: Sequence[UserRule]) -> None:
-        """Adds rules to a user's; those on the same resource are replaced. See `add`."""
+        """Grant rules to a user, replacing existing rules for the same resources. See `add`."""
         fields, body = _acl(name, rules)
         await self._tell(Code.AUTH_CREATE_ACL, fields, body)
 
     async def add(self, name: str, rules: Sequence[UserRule]) -> None:
-        """Adds rules to a user's, and keeps those that he has on the same resources.
+        """Grant rules to a user, keeping existing rules for the same resources.
 
         Raises:
-            NotFoundError: (definite) There is no such user, or he may not be seen.
+            NotFoundError: (definite) The user does not exist or is not visible to the caller.
         """
 
         async def add(group: str) -> None:
             user = (await self._of_group(group)).get(name)
             if user is None:
                 raise NotFoundError(f"there is no user {name}, or you may not see it")
-            # Those of this group: another one may be new, and not have all yet.
+            # Merge per broker group: a new broker group may not have all the rules yet.
             fields, body = _acl(name, merged_rules(user.rules, rules))
             await self._session.call_leader(group, Code.AUTH_CREATE_ACL, fields, body)
 
         await everywhere(await self._session.broker_names(), add)
 
     async def revoke(self, name: str, resource: str | None = None) -> None:
-        """Removes a user's rules on one resource, or all."""
+        """Remove a user's rules for one resource, or all rules if `resource` is None."""
         fields = {"subject": SUBJECT + name, "resource": resource}
         await self._tell(Code.AUTH_DELETE_ACL, fields)
 
@@ -223,6 +226,6 @@ class Users:
 
 
 def _acl(name: str, rules: Sequence[UserRule]) -> tuple[Ext, bytes]:
-    """Returns the fields and the body of a request that grants a user rules."""
+    """Return the header fields and the body of an AUTH_CREATE_ACL request."""
     fields = ((rule.resource, rule.actions, rule.sources, rule.allow) for rule in rules)
     return {"subject": SUBJECT + name}, encode_access(acl_of(name, fields))

@@ -1,1 +1,1 @@
-"""A client's ties to a cluster: connections, routes, leaders, heartbeats."""
+"""A client's session with the cluster: connections, routes, leader discovery and heartbeats."""

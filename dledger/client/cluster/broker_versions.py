@@ -1,4 +1,4 @@
-"""What brokers are, where a client must know it before it asks for something."""
+"""Detection of Apache RocketMQ brokers before 5.0, which lack some features."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ _OLD = ("V3", "V4")
 
 
 class BrokerVersions:
-    """Remembers the answer for each broker group; a group is not downgraded under a client."""
+    """Cache of each broker group's version. It assumes that no broker group is downgraded."""
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
         self._is_old: dict[str, bool] = {}
 
     async def is_before_5(self, broker_name: str) -> bool:
-        """Whether a group's brokers are of Apache RocketMQ before 5.0.
+        """Return whether a broker group runs Apache RocketMQ before 5.0.
 
         Raises:
-            BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError: No
-                answer.
+            BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError: The
+                version request failed.
         """
         known = self._is_old.get(broker_name)
         if known is None:
@@ -32,7 +32,7 @@ class BrokerVersions:
         return known
 
     async def _is_ours(self, broker_name: str) -> bool:
-        """Asks what no user needs a right for: ours refuse it, and say that it had no effect."""
+        """Detect dledger by its definite error for a probe that needs no permission."""
         header = GetConsumerListHeader(consumer_group=PROBE_GROUP)
         try:
             await self._session.call_leader(

@@ -1,4 +1,4 @@
-"""What brokers refuse a client that goes on all the same, and may be allowed again later."""
+"""Logging of permission errors that a client retries until the permission is granted."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _TEXTS_MAX = 100
 
 
 class Refusals:
-    """Writes each missing right into the log, once a minute while it is missed.
+    """Log of permission errors that reports each distinct error at most once a minute.
 
     Attributes:
-        last: What was refused last; None once something was read after that.
+        last: The latest permission error, or None if a read has succeeded since.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
@@ -26,7 +26,7 @@ class Refusals:
         self.last: NotPermittedError | None = None
 
     def note(self, error: DLedgerError) -> None:
-        """Takes note of a failure, if it is for want of a right."""
+        """Record the error if it is a permission error."""
         if not isinstance(error, NotPermittedError):
             return
         self.last = error
@@ -36,4 +36,4 @@ class Refusals:
             if len(self._logged_ms) >= _TEXTS_MAX:
                 self._logged_ms.clear()
             self._logged_ms[error.remark] = now_ms
-            logger.warning("refused, trying again until it is allowed: %s", error)
+            logger.warning("permission denied, retrying until it is granted: %s", error)

@@ -1,4 +1,4 @@
-"""Makes one change in several places: in all that can, whatever becomes of the others."""
+"""Concurrent execution of one change on several targets, with partial failures reported."""
 
 from __future__ import annotations
 
@@ -12,18 +12,19 @@ T = TypeVar("T")
 
 
 async def everywhere(places: Iterable[str], change: Callable[[str], Awaitable[T]]) -> dict[str, T]:
-    """Makes a change in each place, in all at the same time.
+    """Apply a change to every target concurrently. A failure does not cancel the other calls.
 
     Args:
-        places: Names of broker groups, or addresses.
-        change: Makes it in one of them.
+        targets: Broker group names or addresses.
+        change: Applies the change to one target.
 
     Returns:
-        What each answered.
+        The result for each target.
 
     Raises:
-        PartlyDoneError: It was made in some and not in others.
-        DLedgerError: It was made in none: the first error that leaves a doubt, or else the first.
+        PartlyDoneError: The change succeeded on some targets and failed on others.
+        DLedgerError: The change failed on all targets. The first error with an unknown outcome is
+            raised, or else the first error.
     """
     names = list(places)
     answers = await asyncio.gather(*map(change, names), return_exceptions=True)

@@ -1,10 +1,12 @@
-"""Tells brokers that this client lives and what it subscribes to.
+"""Heartbeats that register a client and its subscriptions with brokers.
 
-Producers tell the leaders. Consumers tell every replica of their topics' groups, so that whichever
-of them leads next knows the whole membership at once. While a topic does not exist they tell all
-groups: the one that creates it lets those who wait for it begin with its first message. A replica
-that restarted, or whose connection broke, has forgotten us; so broken connections are looked for
-every second, not only every heartbeat.
+Producers send heartbeats to leaders only. Consumers send them to every replica of their topics'
+broker groups, so that a new leader knows the membership immediately. While a subscribed topic does
+not exist, consumers send heartbeats to all broker groups; the broker group that creates the topic
+then starts them at its first message.
+
+A replica forgets a client when it restarts or the connection breaks. The client therefore checks
+for lost connections every second, not only at each heartbeat interval.
 """
 
 from __future__ import annotations
@@ -28,14 +30,14 @@ logger = logging.getLogger(__name__)
 
 _CHECK_S = 1.0
 _GOODBYE_S = 1.0
-_PATIENCE_S = 0.3  # for the answers of replicas that nobody waits for
+_PATIENCE_S = 0.3  # how long to wait for responses from followers
 
 
 @dataclass(eq=False)
 class Member:
-    """This client's membership of one consumer group.
+    """This client's membership in one consumer group.
 
-    `data` and `topics` may be replaced; the next heartbeat carries them.
+    `data` and `topics` may be replaced; the next heartbeat carries the new values.
     """
 
     data: ConsumerData
@@ -45,7 +47,7 @@ class Member:
 
 
 class Heartbeats:
-    """Sends heartbeats for one client."""
+    """Heartbeat sender of one client."""
 
     def __init__(
         self,
@@ -63,27 +65,27 @@ class Heartbeats:
         self._refusals = refusals
         self._members: dict[str, Member] = {}
         self._wake = asyncio.Event()
-        self._greeted: set[str] = set()  # replicas that know us, over a connection still up
+        self._greeted: set[str] = set()  # replicas where this client is registered
         self._sending: dict[asyncio.Task[None], str] = {}
 
     def join(
         self, data: ConsumerData, topics: Sequence[str], on_change: Callable[[], None]
     ) -> Member:
-        """Adds a membership; see `ClientSession.join`."""
+        """Add a membership. See `ClientSession.join`."""
         member = Member(data, topics, on_change)
         self._members[data.group] = member
         self.soon()
         return member
 
     async def leave(self, member: Member) -> None:
-        """Ends a membership and tells the brokers. Errors do not matter: they notice anyway."""
+        """Leave a consumer group. Errors are ignored, because brokers also detect disconnects."""
         if self._members.get(member.data.group) is member:
             del self._members[member.data.group]
         header = UnregisterClientHeader(client_id=self.client_id, consumer_group=member.data.group)
         await self._tell_all(header)
 
     async def close(self) -> None:
-        """Waits for no more answers and tells all brokers that this client ends."""
+        """Cancel heartbeats in flight and unregister the client from all brokers."""
         tasks = list(self._sending)
         for task in tasks:
             task.cancel()
@@ -98,21 +100,21 @@ class Heartbeats:
             )
 
     def soon(self) -> None:
-        """Sends heartbeats at once, in the background."""
+        """Wake the background task to send heartbeats now."""
         self._wake.set()
 
     def members_changed(self, group: str) -> None:
-        """Passes on a broker's word that members of a group came or went."""
+        """Notify the member that a broker reported a membership change in its group."""
         member = self._members.get(group)
         if member is not None:
             member.on_change()
 
     def connection_lost(self, address: str) -> None:
-        """Notes that a broker has forgotten us together with the connection."""
+        """Record a lost connection, with which the broker also dropped the registration."""
         self._greeted.discard(address)
 
     async def run(self) -> None:
-        """Sends heartbeats until cancelled."""
+        """Send heartbeats until cancelled."""
         loop = asyncio.get_running_loop()
         due = loop.time()
         while True:
@@ -131,9 +133,9 @@ class Heartbeats:
                 await self._send_to(self._missing())
 
     async def send_all(self) -> None:
-        """Sends one heartbeat to every broker concerned and awaits the answers of the leaders.
+        """Send a heartbeat to every relevant replica and wait for the leaders' responses.
 
-        Other replicas get a moment: one that is stopped must not hold up the rest.
+        Wait only briefly for followers, so that a frozen follower cannot block the caller.
         """
         await self._send_to(self._addresses())
 
@@ -157,7 +159,7 @@ class Heartbeats:
         return list(addresses)
 
     def _names(self, member: Member) -> list[str]:
-        """Returns the broker groups that are to know a member."""
+        """Return the broker groups with which a member must be registered."""
         waits = any(
             self._routes.route(topic) is None
             for topic in member.topics
@@ -195,12 +197,12 @@ class Heartbeats:
         if response.code == ResponseCode.SUCCESS:
             self._greeted.add(address)
         elif response.code == ResponseCode.NO_PERMISSION:
-            # Another replica may not have heard yet of what was granted.
+            # Ignore followers, which may not have applied a new grant yet.
             if address in self._leaders():
                 self._refusals.note(response_error(response, address))
         else:
             logger.warning(
-                "heartbeat refused address=%s code=%s remark=%s",
+                "heartbeat rejected address=%s code=%s remark=%s",
                 address,
                 response.code,
                 response.remark,

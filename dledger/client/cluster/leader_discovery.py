@@ -1,9 +1,9 @@
-"""Finds a broker group's leader when the one believed in has gone.
+"""Search for a broker group's leader after the known leader has failed.
 
-All who need the leader of a group share one search. It asks every replica the same cheap question
-at short intervals and, more rarely, the nameserver; a replica that does not answer (stopped, or
-beyond a broken network) holds nobody up. A leader counts as found only when it says so itself:
-hints are where to look next, not where to send megabytes.
+All callers share one search per broker group. The search probes every replica at short intervals
+and queries the nameserver less often. An unresponsive replica does not delay the other probes. A
+leader counts as found only when it confirms its role itself, so that large batches are never sent
+on the strength of a hint.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from dledger.runtime.lifecycle import shielded, start_task
 logger = logging.getLogger(__name__)
 
 _REFRESH_EVERY_S = 0.15
-_SEEK_S = 30.0  # a search that nobody waits for ends after this
+_SEEK_S = 30.0  # time limit of a background search
 
 
 class LeaderFinder:
-    """Runs at most one search per broker group."""
+    """Leader searches, at most one at a time per broker group."""
 
     def __init__(
         self,
@@ -53,20 +53,18 @@ class LeaderFinder:
         self._probe = probe
         self._refresh = refresh
         self._searches: dict[str, asyncio.Task[None]] = {}
-        self._until: dict[str, float] = {}  # how long a search is wanted
-        # Replicas that do not let us in, in the search that goes on or was the last.
+        self._until: dict[str, float] = {}  # deadline of each search
+        # Authentication errors of the current or latest search, by broker group and address.
         self._refusals: dict[str, dict[str, NotAdmittedError]] = {}
         self._closed = False
 
     async def find(self, broker_name: str, deadline: float) -> str:
-        """Returns the leader's address.
+        """Return the leader's address, searching if necessary. Safe to cancel.
 
         Raises:
-            NotAdmittedError: (definite) No replica lets this client in.
-            ConnectFailedError: (definite) None was found until the deadline.
-            ClientClosedError: (definite) Closed meanwhile.
-
-        Concurrency: safe to cancel.
+            NotAdmittedError: (definite) Authentication failed on every replica.
+            ConnectFailedError: (definite) No leader was found before the deadline.
+            ClientClosedError: (definite) The client was closed during the search.
         """
         book = self._routes.book(broker_name)
         try:
@@ -89,12 +87,12 @@ class LeaderFinder:
         return book.leader
 
     def seek_soon(self, broker_name: str) -> None:
-        """Searches in the background, for a while."""
+        """Start a time-limited background search if no leader is known."""
         if not self._closed and self._routes.book(broker_name).leader is None:
             self._search(broker_name, asyncio.get_running_loop().time() + _SEEK_S)
 
     async def close(self) -> None:
-        """Ends all searches."""
+        """Cancel all searches."""
         self._closed = True
         tasks = list(self._searches.values())
         for task in tasks:
@@ -106,7 +104,7 @@ class LeaderFinder:
             raise ClientClosedError("the client is closed")
         self._until[broker_name] = max(self._until.get(broker_name, 0.0), deadline)
         task = self._searches.get(broker_name)
-        if task is None or task.done():  # done, but its callback has not run: it is of no use
+        if task is None or task.done():  # a finished task stays here until its callback runs
             task = start_task(self._run(broker_name), f"find leader of {broker_name}")
             self._searches[broker_name] = task
             task.add_done_callback(lambda done: self._ended(broker_name, done))
@@ -119,7 +117,7 @@ class LeaderFinder:
         log_failure(task)
 
     def _is_refused(self, broker_name: str) -> bool:
-        """Whether every replica of a group has refused this client."""
+        """Return whether authentication failed on every replica of a broker group."""
         refusals = self._refusals.get(broker_name, {})
         addresses = self._routes.book(broker_name).addresses
         return bool(addresses) and all(address in refusals for address in addresses)
@@ -152,7 +150,7 @@ class LeaderFinder:
                 task.cancel()
             await asyncio.gather(*others, return_exceptions=True)
         if not found.is_set() or self._is_refused(broker_name):
-            book.leader = None  # hearsay only
+            book.leader = None  # discard an unconfirmed hint
 
     async def _ask(self, broker_name: str, address: str, found: asyncio.Event) -> None:
         book = self._routes.book(broker_name)
@@ -163,7 +161,7 @@ class LeaderFinder:
             book.failed(address, now_ms)
             self._refusals.setdefault(broker_name, {})[address] = error
             if self._is_refused(broker_name):
-                found.set()  # that there is nothing to find
+                found.set()  # end the search, which cannot succeed
             return
         except (ConnectFailedError, ConnectionLostError, RequestTimeoutError):
             book.failed(address, now_ms)

@@ -1,4 +1,4 @@
-"""A client's nameservers: any of them answers a question, and all of them are told of a change."""
+"""A client's nameservers. Queries go to any one of them, and changes go to all."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _TURNS_MAX = 5
 
 
 class Nameservers:
-    """Asks one until it fails, then the next. Says in the log when none answers any more."""
+    """Nameserver client that fails over to the next address and logs outages."""
 
     def __init__(self, addresses: Sequence[str], remoting: RemotingClient) -> None:
         self.addresses = list(addresses)
@@ -36,15 +36,16 @@ class Nameservers:
         return f"<Nameservers {' '.join(self.addresses)}>"
 
     async def ask(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
-        """Returns an answer; goes to the next nameserver if one cannot be reached.
+        """Send a request to a nameserver, trying the next if the current is unreachable.
 
         Raises:
-            BrokerResponseError: The answer is an error.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: None answers.
+            BrokerResponseError: The nameserver responded with an error.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded.
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
         for turn in range(_TURNS_MAX * len(self.addresses)):
-            # Who asks but once would never learn a name for which the resolver takes its time.
+            # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
+            # always fail with a slow resolver.
             if turn >= len(self.addresses) and not any(map(unanswered, self.addresses)):
                 break
             address = self.addresses[self._at % len(self.addresses)]
@@ -62,10 +63,10 @@ class Nameservers:
         raise failure
 
     async def tell_all(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> None:
-        """Sends a request to all nameservers; they do not tell each other.
+        """Send a request to all nameservers, which do not replicate to each other.
 
         Raises:
-            PartlyDoneError, DLedgerError: As `everywhere`.
+            PartlyDoneError, DLedgerError: As for `fan_out`.
         """
 
         async def tell(address: str) -> None:
@@ -76,7 +77,7 @@ class Nameservers:
         await everywhere(self.addresses, tell)
 
     async def look(self) -> None:
-        """Looks whether one can be reached: a client that waits for messages would not notice."""
+        """Log a warning if no nameserver is reachable. An idle consumer would not notice."""
         for address in self.addresses:
             try:
                 await self._remoting.connect(address)
@@ -88,13 +89,13 @@ class Nameservers:
     def _heard(self) -> None:
         if self._is_silent:
             self._is_silent = False
-            logger.warning("a nameserver answers again addresses=%s", " ".join(self.addresses))
+            logger.warning("a nameserver responds again addresses=%s", " ".join(self.addresses))
 
     def _missed(self, error: DLedgerError) -> None:
         if not self._is_silent:
             self._is_silent = True
             logger.warning(
-                "no nameserver answers, trying again addresses=%s error=%s",
+                "no nameserver responds, trying again addresses=%s error=%s",
                 " ".join(self.addresses),
                 error,
             )

@@ -1,10 +1,12 @@
-"""Looks after the replicas at which long polls wait.
+"""Health checks for replicas with long polls in flight.
 
-A long poll is silent for as long as there is no message, so its silence tells nothing about the
-replica. A stopped process, or one beyond a broken network, would keep its consumers until the poll
-runs out. So while polls wait somewhere, that replica is asked something easy about once a second,
-however many polls wait there. If it does not answer, or does not know who leads, and another one
-serves as leader, its connection is given up, which ends every poll on it; they go on at the leader.
+A long poll gets no response until a message arrives, so it cannot detect a frozen or partitioned
+replica. Such a replica would stall its consumers until the poll times out. The monitor therefore
+probes each replica with long polls in flight about once a second, regardless of their number.
+
+A replica is unhealthy if it does not respond or does not know the leader. If another replica is
+serving as leader, the monitor closes the connection to the unhealthy replica. That fails all its
+long polls, and they are retried on the leader.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ WATCH_S = 1.0
 
 
 class _Watched:
-    """`count` polls wait at this replica; `was_used`: some did since the last look."""
+    """Number of long polls on a replica, and whether there was any since the last check."""
 
     __slots__ = ("count", "was_used")
 
@@ -34,7 +36,7 @@ class _Watched:
 
 
 class LeaderWatch:
-    """Runs at most one watch per replica, and only while polls wait there."""
+    """Monitor that runs one task per replica while the replica has long polls in flight."""
 
     def __init__(
         self,
@@ -44,14 +46,14 @@ class LeaderWatch:
         give_up: Callable[[str], None],
         spawn: Callable[[Coroutine[Any, Any, None], str], None],
     ) -> None:
-        """Prepares watching.
+        """Store the callbacks.
 
         Args:
-            probe: Asks a replica something that only a leader answers.
-            find_successor: Takes a group's name and a replica's address; says whether another
-                replica of the group serves as leader, and notes it.
-            give_up: Ends the connection to an address, with all that waits on it.
-            spawn: Runs a watch until it ends or the client is closed.
+            probe: Sends a request that only a leader handles.
+            find_successor: Takes a broker group and a replica's address. Returns whether another
+                replica is serving as leader, and records that leader.
+            give_up: Closes the connection to an address, failing its requests.
+            spawn: Runs a task until it finishes or the client is closed.
         """
         self._probe = probe
         self._find_successor = find_successor
@@ -60,7 +62,7 @@ class LeaderWatch:
         self._watched: dict[tuple[str, str], _Watched] = {}
 
     def enter(self, broker_name: str, address: str) -> None:
-        """Notes that a poll begins to wait at a replica."""
+        """Record the start of a long poll on a replica."""
         key = (broker_name, address)
         watched = self._watched.get(key)
         if watched is None:
@@ -70,7 +72,7 @@ class LeaderWatch:
         watched.was_used = True
 
     def leave(self, broker_name: str, address: str) -> None:
-        """Notes that a poll has ended."""
+        """Record the end of a long poll on a replica."""
         watched = self._watched.get((broker_name, address))
         if watched is not None:
             watched.count -= 1
@@ -87,17 +89,17 @@ class LeaderWatch:
                     logger.info("long polls move away from %s: another replica leads", address)
                     self._give_up(address)
         finally:
-            # No other task runs between the last look at `count` and here.
+            # No other task runs between the last check of `count` and this line.
             del self._watched[key]
 
     async def _is_well(self, address: str) -> bool:
-        """Whether a replica answers, and either leads or knows who does."""
+        """Return whether a replica responds and either is the leader or knows the leader."""
         try:
             answer = await self._probe(address)
         except RequestTimeoutError:
             return False
         except DLedgerError:
-            return True  # a lost connection has ended the polls already
+            return True  # a lost connection has already failed the polls
         if answer.code != ResponseCode.SERVICE_NOT_AVAILABLE:
             return True
         return bool(answer.ext.get(EXT_LEADER_ADDRESS))

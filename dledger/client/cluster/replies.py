@@ -1,4 +1,4 @@
-"""Answers to requests, which brokers push to the client that asked."""
+"""Matching of the replies that brokers push to a client with its request messages."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ _COMPRESSED = 1
 
 
 class Requests:
-    """The questions of one client that wait. Belongs to its loop."""
+    """One client's request messages that await a reply. Use on the client's event loop."""
 
     def __init__(self, client_id: str) -> None:
         self._client_id = client_id
         self._waiting: dict[str, asyncio.Future[ReceivedMessage]] = {}
 
     def open(self, message: Message, timeout_s: float) -> tuple[str, Message]:
-        """Returns the name of a new question and the message that asks it."""
+        """Register a request. Return its correlation id and the message to send."""
         name = str(uuid.uuid4())
         self._waiting[name] = asyncio.get_running_loop().create_future()
         properties = {
@@ -45,27 +45,27 @@ class Requests:
         return name, msgspec.structs.replace(message, properties=properties)
 
     async def answer(self, name: str) -> ReceivedMessage:
-        """Waits for the answer to a question."""
+        """Wait for the reply with the given correlation id."""
         return await self._waiting[name]
 
     def close(self, name: str) -> None:
-        """Forgets a question."""
+        """Stop waiting for the reply with the given correlation id."""
         future = self._waiting.pop(name, None)
         if future is not None:
             future.cancel()
 
     def received(self, command: Command) -> None:
-        """Takes an answer that a broker pushes; one that nobody waits for is dropped.
+        """Deliver a pushed reply to its waiter, or drop the reply if there is none.
 
         Raises:
-            DLedgerError: It is malformed.
+            DLedgerError: The reply is malformed.
         """
         header = command.header(ReplyMessageHeader)
         named = decode_properties(header.properties.encode())
         future = self._waiting.get(named.get(Property.CORRELATION_ID, ""))
         if future is None or future.done():
             logger.info(
-                "answer to an unknown request correlation_id=%s", named.get(Property.CORRELATION_ID)
+                "reply to an unknown request correlation_id=%s", named.get(Property.CORRELATION_ID)
             )
             return
         body, sys_flag = command.body, header.sys_flag
@@ -88,9 +88,9 @@ class Requests:
 
 
 def handle_push(requests: Requests | None, command: Command) -> DLedgerError | None:
-    """Takes a pushed answer; returns what is wrong with it."""
+    """Handle PUSH_REPLY_MESSAGE_TO_CLIENT. Return the error to respond with, if any."""
     if requests is None or command.code != RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:
-        return InvalidParameterError("nobody asked")
+        return InvalidParameterError("unexpected reply: this client has sent no request")
     try:
         requests.received(command)
     except DLedgerError as error:

@@ -1,15 +1,18 @@
-"""What this client knows of topics and broker groups: pure, fed by the session.
+"""A client's cache of topic routes and broker group leaders. No I/O; the session updates it.
 
-A route that a nameserver no longer gives (it restarted, or the group has no leader for a moment)
-stays in use until another one comes: brokers have the last word on what exists.
+A cached route stays in use when the nameserver stops listing the topic, for example after a
+nameserver restart or during an election. Only the brokers decide whether a topic exists.
 
-Who leads a broker group, as far as this client knows: pure bookkeeping.
+There are three sources for a broker group's leader, and each can be stale: the nameserver's address
+for broker id 0, the hint in a "not leader" response, and this client's own successes and failures.
+The rules are:
 
-Three sources tell, and each can be out of date: the nameserver's id 0 address, the hint in a "not
-leader" answer, and our own successes and failures. Rules: a hint or success of a higher term beats
-all; an address that has just failed is not believed again on hearsay of the same term (the
-followers of a killed leader name it until they have elected another); the nameserver is believed
-when it *changes* its mind. While nobody is known, `finder` asks every replica.
+* A success, or a hint with a higher term, takes precedence.
+* A hint of the same term does not restore an address that has just failed. The followers of a
+  killed leader keep naming it until they elect another.
+* The nameserver overrides a known leader only when its own entry *changes*.
+
+While no leader is known, `LeaderFinder` probes every replica.
 """
 
 from __future__ import annotations
@@ -22,19 +25,19 @@ from dledger.errors import RemoteProtocolError
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import TopicRouteData
 
-FAILED_FOR_MS = 1_000  # how long a failure outweighs hearsay
+FAILED_FOR_MS = 1_000  # how long hints for a failed address are ignored
 
 
 class LeaderBook:
-    """The state of knowledge about one broker group. Bounded by `ADDRESSES_MAX` addresses."""
+    """The known leader and addresses of one broker group, up to `ADDRESSES_MAX` addresses."""
 
     ADDRESSES_MAX = 32
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.leader: str | None = None
-        self.term = 0  # of the leader believed in; 0 when no one told
-        self._registered: str | None = None  # what the nameserver said last
+        self.term = 0  # the known leader's term; 0 if unknown
+        self._registered: str | None = None  # the leader last reported by the nameserver
         self._addresses: dict[str, None] = {}
         self._failed_at_ms: dict[str, int] = {}
 
@@ -43,16 +46,16 @@ class LeaderBook:
 
     @property
     def addresses(self) -> list[str]:
-        """Every replica address known, the leader first."""
+        """All known replica addresses, with the leader first."""
         rest = [address for address in self._addresses if address != self.leader]
         return [self.leader, *rest] if self.leader is not None else rest
 
     def reachable(self, now_ms: int) -> list[str]:
-        """Returns the addresses that have not failed just now, the leader first."""
+        """Return the addresses that have not failed recently, with the leader first."""
         return [address for address in self.addresses if not self._doubtful(address, now_ms)]
 
     def registered(self, leader: str | None, addresses: list[str], now_ms: int) -> None:
-        """Notes a route: the id 0 address if there is one, and all addresses of the group."""
+        """Record the leader (broker id 0) and the addresses reported by a nameserver."""
         hinted = self.leader
         self._addresses = dict.fromkeys(addresses[: self.ADDRESSES_MAX])
         if hinted is not None:
@@ -64,7 +67,7 @@ class LeaderBook:
             self.leader, self.term = leader, 0
 
     def hinted(self, source: str, leader: str | None, term: int, now_ms: int) -> None:
-        """Notes the answer of `source` that it does not lead, and whom it takes for the leader."""
+        """Record a "not leader" response from `source`, with its leader hint and term."""
         if self.leader == source:
             self.leader = None
         if leader is None or leader == source or term < self.term:
@@ -74,7 +77,7 @@ class LeaderBook:
         if term <= self.term and self._doubtful(leader, now_ms):
             return
         if term > self.term and self._doubtful(leader, now_ms) and self.term == 0:
-            # Its term was never told us, so this may be the very leadership that just failed.
+            # The failed leader's term is unknown, so the hint may refer to that same term.
             self.term = term
             return
         if len(self._addresses) < self.ADDRESSES_MAX:
@@ -82,7 +85,7 @@ class LeaderBook:
         self.leader, self.term = leader, term
 
     def failed(self, address: str, now_ms: int) -> None:
-        """Notes that a request to `address` found no one or was not answered."""
+        """Record that `address` was unreachable or did not respond."""
         self._failed_at_ms[address] = now_ms
         if len(self._failed_at_ms) > self.ADDRESSES_MAX:
             del self._failed_at_ms[min(self._failed_at_ms, key=self._failed_at_ms.__getitem__)]
@@ -90,7 +93,7 @@ class LeaderBook:
             self.leader = None
 
     def succeeded(self, address: str) -> None:
-        """Notes that `address` did what only a leader does."""
+        """Record that `address` handled a request that only a leader handles."""
         self._failed_at_ms.pop(address, None)
         if self.leader != address:
             self._addresses.setdefault(address)
@@ -103,14 +106,16 @@ class LeaderBook:
 
 @dataclass(frozen=True, slots=True)
 class TopicRoute:
-    """Where a topic's queues are; both lists sorted, but for an order topic's first one.
+    """The queues of a topic and the addresses of its broker groups.
 
     Attributes:
-        publish_queues: Queues that take messages. Those of an order topic are what was configured,
-            in that order, whether or not their groups are up: so keys never move.
-        subscribe_queues: Queues that can be read.
-        groups: Broker name to replica addresses by broker id (0: the leader, if there is one).
-        guessed: The topic does not exist yet; these are the queues its first send will create.
+        publish_queues: The writable queues, sorted. For an order topic, these are the configured
+            queues in their configured order, even if a broker group is down, so that keys never
+            move.
+        subscribe_queues: The readable queues, sorted.
+        groups: Replica addresses by broker group and broker id. Id 0 is the leader, if any.
+        guessed: The topic does not exist yet, and these are the queues that its first send will
+            create.
     """
 
     topic: str
@@ -123,12 +128,12 @@ class TopicRoute:
 def topic_route(
     topic: str, data: TopicRouteData, *, queues_max: int | None = None, guessed: bool = False
 ) -> TopicRoute:
-    """Returns the route in a nameserver's answer.
+    """Build a route from a nameserver's response.
 
     Args:
-        topic: The topic it is for; that of the answer may be the template for new topics.
-        data: The answer.
-        queues_max: Take at most that many queues of each broker.
+        topic: The route's topic. The response may instead describe the template for new topics.
+        data: The response body.
+        queues_max: Maximum number of queues per broker group.
         guessed: See `TopicRoute`.
     """
     groups = {data.broker_name: dict(data.addresses) for data in data.broker_datas}
@@ -155,24 +160,24 @@ def topic_route(
 
 
 def parse_order(text: str) -> dict[str, int]:
-    """Returns queue counts by broker group, from `broker-a:4;broker-b:4` as nameservers keep it.
+    """Parse an order configuration like `broker-a:4;broker-b:4` into counts by broker group.
 
     Raises:
-        RemoteProtocolError: It is not of that form. Guessing would break the order it is for.
+        RemoteProtocolError: The text is malformed. Ignoring a part would move keys to other queues.
     """
     counts: dict[str, int] = {}
     for part in filter(None, text.split(";")):
         name, _, count = part.partition(":")
         if not name or not count.isascii() or not count.isdigit() or len(count) > 5:
             raise RemoteProtocolError(
-                f"an order configuration is GROUP:QUEUES;..., it cannot hold {part[:100]!r}"
+                f"invalid order configuration entry {part[:100]!r}: expected GROUP:QUEUES;..."
             )
         counts[name] = int(count)
     return counts
 
 
 class RouteCache:
-    """Routes by topic and leader knowledge by broker name. At most `TOPICS_MAX` topics."""
+    """Routes of up to `TOPICS_MAX` topics, and the leader state of each broker group."""
 
     TOPICS_MAX = 10_000
 
@@ -185,15 +190,15 @@ class RouteCache:
 
     @property
     def topics(self) -> list[str]:
-        """Topics with a route, sorted."""
+        """Sorted names of the topics with a cached route."""
         return sorted(self._routes)
 
     def route(self, topic: str) -> TopicRoute | None:
-        """Returns the newest route of a topic, if one came."""
+        """Return a topic's cached route, or None."""
         return self._routes.get(topic)
 
     def update(self, route: TopicRoute, now_ms: int) -> bool:
-        """Takes a route; returns whether the topic's queues or addresses changed."""
+        """Store a route and return whether the topic's queues or addresses changed."""
         for name, addresses in route.groups.items():
             self.note_group(name, addresses, now_ms)
         before = self._routes.pop(route.topic, None)
@@ -203,29 +208,29 @@ class RouteCache:
         return before != route
 
     def note_group(self, broker_name: str, addresses: dict[int, str], now_ms: int) -> None:
-        """Takes the addresses of a broker group, learned from whatever answer."""
+        """Record a broker group's addresses from a route or from cluster information."""
         if addresses:
             self.book(broker_name).registered(
                 addresses.get(0), [addresses[number] for number in sorted(addresses)], now_ms
             )
 
     def forget(self, topic: str) -> None:
-        """Drops a topic, for instance because it was deleted."""
+        """Drop a topic's route, for example after the topic was deleted."""
         self._routes.pop(topic, None)
 
     def book(self, broker_name: str) -> LeaderBook:
-        """Returns what is known about who leads a broker group."""
+        """Return the leader state of a broker group, creating it if necessary."""
         book = self._books.get(broker_name)
         if book is None:
             book = self._books[broker_name] = LeaderBook(broker_name)
         return book
 
     def broker_names(self, topics: Iterable[str] | None = None) -> list[str]:
-        """Returns the broker groups of these topics (of all), sorted."""
+        """Return the sorted broker groups of the given topics, or of all cached topics."""
         wanted = self._routes if topics is None else topics
         routes = [self._routes[topic] for topic in wanted if topic in self._routes]
         return sorted({name for route in routes for name in route.groups})
 
     def group_names(self) -> list[str]:
-        """Returns all broker groups that were ever heard of, sorted."""
+        """Return the sorted names of all broker groups seen so far."""
         return sorted(self._books)

@@ -1,1 +1,1 @@
-"""From an application's message to a stored one."""
+"""The producers: encoding, batching, sending with retries, transactions and request-reply."""

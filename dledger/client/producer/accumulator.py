@@ -1,10 +1,12 @@
-"""Messages on their way to a queue, and which of them leave together: pure.
+"""Buffering of a producer's messages, batch formation and queue selection. No I/O.
 
-Every message queue has a *lane* with at most one request under way. What is sent meanwhile
-gathers and leaves as one batch when the lane is free; so batches grow with the load by themselves,
-a lone message never waits, and the order within a queue survives retries. Messages without a key
-or queue of their own wait per topic and are spread over free lanes by whole batches; in a steady
-stream they wait for the answer to the last batch, too (`is_stream`).
+Each message queue has a `QueueBuffer` with at most one request in flight. Messages sent meanwhile
+accumulate and form the next batch. Batches therefore grow with the load, a single message never
+waits, and retries cannot reorder a queue.
+
+Messages without a queue or shard key wait in the topic's shared buffer and are spread over idle
+queues in whole batches. In a steady stream they also wait for the response to the previous batch
+(see `is_stream`).
 
 Layout of a message in a batch body (big endian):
 
@@ -13,10 +15,6 @@ Layout of a message in a batch body (big endian):
     | size | 0    | 0    | flag | body len | body  | props len | properties |
     +------+------+------+------+----------+-------+-----------+------------+
      int32  int32  int32  int32   int32              int16
-
-One topic as a producer sees it: its lanes, and what waits for them. Pure.
-
-Which queue a message goes to: pure choice over a topic's publish list.
 """
 
 from __future__ import annotations
@@ -53,33 +51,34 @@ _STREAM_COUNT_MAX = 256
 _STREAM_BYTES_MAX = 256 * 1024
 _STREAM_ANSWER_MAX_S = 0.02
 _KEY_MARK = "UNIQ_KEY\x01"
-_KEY_BYTES = len(f"{_KEY_MARK}{'0' * 32}\x02")  # of the property; all keys are of one length
+_KEY_BYTES = len(f"{_KEY_MARK}{'0' * 32}\x02")  # all generated keys have this size
 
-# Properties that give one message a fate of its own; a batch has one fate.
+# Properties that brokers apply to a whole request, so their message cannot share a batch.
 _ALONE_PROPERTIES = frozenset(
     {"DELAY", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TRAN_MSG"}
 )
 
 
 def wants_to_be_alone(properties: dict[str, str]) -> bool:
-    """Whether a message with these properties must not share a batch."""
+    """Return whether a message with these properties needs a request of its own."""
     return bool(properties) and not _ALONE_PROPERTIES.isdisjoint(properties)
 
 
 class Pending(msgspec.Struct):
-    """One message (or one user-made batch) between `send` and its result.
+    """A message, or an explicit batch from `send_batch`, between `send` and its result.
 
     Attributes:
-        future: What the caller awaits; a `list` of results if `keys` is set, else one result.
-        key: Unique key of the message; "" for a user-made batch, and until `give_keys`.
-        body: As stored; for a user-made batch the encoded elements.
-        properties: Encoded, "" for a user-made batch; without the key until `give_keys`.
-        keys: Unique keys of a user-made batch's messages.
-        alone: Travels in a request of its own. A user-made batch does not: a request is stored
-            whole and in order, so batches that share one keep what was promised of each.
-        pinned: Belongs to one queue (explicit or by shard key) and stays there.
-        deadline: On the loop's clock; set when the message is under way.
-        attempts, unknown, refusals: How it fared so far.
+        future: Resolves to one result, or to a list of results for an explicit batch.
+        key: The message's unique key. Empty for an explicit batch, and before `assign_keys`.
+        body: The body as stored. For an explicit batch, the encoded elements.
+        properties: The encoded properties, without the key before `assign_keys`. Empty for an
+            explicit batch.
+        keys: The unique keys of an explicit batch's messages.
+        alone: Whether the item needs a request of its own. Explicit batches can share a request,
+            because a request is stored atomically and in order.
+        pinned: Whether the item is bound to one queue, directly or by its shard key.
+        deadline: Time limit on the event loop's clock, set when the item is admitted.
+        attempts, unknown, refusals: Counts of attempts, unknown outcomes and rejections.
     """
 
     future: asyncio.Future[Any]
@@ -98,28 +97,28 @@ class Pending(msgspec.Struct):
 
     @property
     def count(self) -> int:
-        """Messages in it."""
+        """Number of messages in this item."""
         return len(self.keys) or 1
 
     @property
     def size_bytes(self) -> int:
-        """Bytes it takes in a batch body, its key included."""
+        """Size of this item in a batch body, including its key."""
         key_bytes = 0 if self.key or self.keys else _KEY_BYTES
         return _FIXED_BYTES + len(self.body) + len(self.properties) + key_bytes
 
 
 def give_keys(items: Sequence[Pending], new_keys: Callable[[int], list[str]]) -> None:
-    """Gives their unique keys to those that have none yet; they keep them for all attempts.
+    """Assign a unique key to each item that has none. Retries keep the same key.
 
     Args:
-        items: Messages, as they leave.
-        new_keys: Returns so many new keys.
+        items: The messages about to be sent.
+        new_keys: Returns the given number of new keys.
     """
     bare = [item for item in items if not item.key and not item.keys]
     if not bare:
         return
     keys = new_keys(len(bare))
-    # One text for all, cut into pieces of one length: half the cost of one after the other.
+    # Encoding all keys at once and slicing costs half as much as encoding each key.
     encoded = (_KEY_MARK + f"\x02{_KEY_MARK}".join(keys) + "\x02").encode()
     at = 0
     for item, key in zip(bare, keys, strict=True):
@@ -129,9 +128,9 @@ def give_keys(items: Sequence[Pending], new_keys: Callable[[int], list[str]]) ->
 
 
 def encode_elements(items: list[Pending]) -> bytes:
-    """Returns the batch body of these messages; bodies are copied once."""
+    """Encode messages as a batch body, copying each message body only once."""
     pieces: list[bytes] = []
-    # Neighbours are often of one size: then their lengths are packed once.
+    # Consecutive messages often have the same sizes, so reuse the packed lengths.
     shape = (-1, -1, 0)
     head = length = b""
     for item in items:
@@ -151,12 +150,14 @@ def encode_elements(items: list[Pending]) -> bytes:
 
 
 def encode_similar(bodies: Sequence[bytes], properties: bytes, keys: Sequence[str]) -> bytes:
-    """Returns the batch body of messages that differ in body and key only, as `encode_elements`.
+    """Encode a uniform batch, whose messages differ only in body and key.
+
+    The format is that of `encode_elements`.
 
     Args:
-        bodies: One for each message.
-        properties: Encoded, without the key.
-        keys: One for each message, of the length of all keys.
+        bodies: One body per message.
+        properties: The shared encoded properties, without the key.
+        keys: One generated unique key per message.
     """
     properties_length = len(properties) + _KEY_BYTES
     fixed = _FIXED_BYTES + properties_length
@@ -172,10 +173,10 @@ def encode_similar(bodies: Sequence[bytes], properties: bytes, keys: Sequence[st
 
 
 def check_properties(properties: bytes) -> bytes:
-    """Returns encoded properties if they fit their length field.
+    """Return the encoded properties after checking that they fit their length field.
 
     Raises:
-        MessageRejectedError: More than 32,767 bytes. Nothing was sent.
+        MessageRejectedError: The properties exceed 32,767 bytes. Nothing was sent.
     """
     if len(properties) > PROPERTIES_BYTES_MAX:
         raise MessageRejectedError(
@@ -185,7 +186,7 @@ def check_properties(properties: bytes) -> bytes:
 
 
 class Lane:
-    """One message queue: at most one request under way, the pinned rest waiting in order."""
+    """Send buffer of one queue: its pinned messages in order, and at most one request in flight."""
 
     __slots__ = ("busy", "queue", "stored_at", "waiting")
 
@@ -193,26 +194,29 @@ class Lane:
         self.queue = queue
         self.busy = False
         self.waiting: deque[Pending] = deque()
-        self.stored_at = 0.0  # when it took a message last, on the loop's clock
+        self.stored_at = 0.0  # time of the last successful send, on the loop's clock
 
     def __repr__(self) -> str:
         state = "busy" if self.busy else "idle"
-        return f"<Lane {self.queue.broker_name}/{self.queue.queue_id} {state} {len(self.waiting)}>"
+        return (
+            f"<QueueBuffer {self.queue.broker_name}/{self.queue.queue_id} {state} "
+            f"{len(self.waiting)}>"
+        )
 
 
 def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> list[Pending]:
-    """Takes the next messages that may leave together, in order; at least one if there is one.
+    """Remove and return the next batch. It has at least one item unless `waiting` is empty.
 
-    A message whose caller no longer waits (cancelled) is sent all the same.
+    A message whose future was cancelled is still sent.
 
     Args:
-        waiting: Where they are taken from.
-        count_max: Messages; those of a user-made batch count one by one.
-        bytes_max: Of the batch body.
+        waiting: The buffer to take from.
+        count_max: Maximum number of messages, counting each message of an explicit batch.
+        bytes_max: Maximum size of the batch body.
     """
     count = min(count_max, len(waiting))
     first = list(itertools.islice(waiting, count))
-    # Nearly always all of them may: then no sizes are added up one by one.
+    # Fast path: usually all these items fit in one batch.
     size = sum([len(item.body) + len(item.properties) for item in first])
     if (
         size + count * (_FIXED_BYTES + _KEY_BYTES) <= bytes_max
@@ -237,44 +241,47 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
 
 
 def allow_time(batch: list[Pending], stored_at: float, now: float, timeout_s: float) -> None:
-    """Has messages not pay for the time in which others before them were stored.
+    """Extend the deadlines of unsent messages that waited while earlier messages were stored.
 
-    What has to travel alone may wait for thousands of requests; its own time begins when the
-    cluster took the last of them.
+    A message that cannot be batched may wait behind thousands of requests. Its timeout starts when
+    the last of these requests succeeded.
 
     Args:
-        batch: About to leave.
-        stored_at: When a message was last stored where these waited.
-        now, timeout_s: On the same clock; what each message has.
+        batch: The messages about to be sent.
+        stored_at: Time of the last successful send from the same buffer.
+        now: The current time, on the same clock.
+        timeout_s: The send timeout.
     """
     if batch[0].deadline - now > timeout_s / 2:
-        return  # nearly always
+        return  # the common case
     for item in batch:
         if not item.attempts:
             item.deadline = max(item.deadline, stored_at + timeout_s)
 
 
 def put_back(waiting: deque[Pending], batch: list[Pending]) -> None:
-    """Puts messages back to the front, in their order, to be tried again."""
+    """Return messages to the front of a buffer, in order, for a retry."""
     waiting.extendleft(reversed(batch))
 
 
 def total_messages(items: Sequence[Pending]) -> int:
-    """Returns the number of messages in these items; a user-made batch counts as its messages."""
+    """Return the number of messages in these items, counting those in explicit batches."""
     return len(items) + sum([len(item.keys) - 1 for item in items if item.keys])
 
 
 def is_stream(batch: list[Pending], answer_s: float) -> bool:
-    """Returns whether what comes behind a batch should gather until that is answered.
+    """Return whether later messages should accumulate until this batch gets its response.
 
-    Small requests cost the replicas the same whatever is in them, and many at once only wait for
-    one another there. Not so behind a lone message, which shows that little comes; nor if answers
-    take long, as over a distance; nor behind a large batch, which one process can make while
-    another stores the last.
+    Small requests have a nearly fixed cost on the replicas, and concurrent requests only queue
+    there. Waiting does not help in three cases:
+
+    * The batch has a single message, so traffic is light.
+    * Responses are slow, as over a long distance.
+    * The batch is large, so building the next batch can overlap with storing this batch.
 
     Args:
-        batch: Of the common line.
-        answer_s: How long the group's last answer took.
+        batch: A batch from the shared buffer.
+        latency_s: The latency of the broker group's last response.
     """
     return (
         _STREAM_COUNT_MIN <= len(batch) <= _STREAM_COUNT_MAX
@@ -284,26 +291,26 @@ def is_stream(batch: list[Pending], answer_s: float) -> bool:
 
 
 def share_count(waiting: int, idle_lanes: int, *, count_min: int, count_max: int) -> int:
-    """Returns how many waiting messages the next idle lane should take.
+    """Return how many waiting messages the next idle queue should take.
 
-    Spreading what waits evenly keeps all lanes (and broker groups) at work; but not so thinly that
-    the cost of a request is paid for a handful of messages.
+    An even split keeps all queues and broker groups busy. `count_min` prevents batches so small
+    that the cost per request dominates.
     """
     even = -(-waiting // max(idle_lanes, 1))
     return max(1, min(count_max, max(even, count_min)))
 
 
 def queue_of_key(queues: Sequence[MessageQueue], shard_key: str) -> MessageQueue:
-    """Returns the queue of a shard key: Java's string hash modulo the number of queues.
+    """Return the queue for a shard key: Java's string hash modulo the number of queues.
 
-    All messages of a key keep their order as long as the list of queues stays the same.
+    Messages with the same key stay in order as long as the list of queues is unchanged.
 
     Args:
-        queues: The topic's publish list, sorted; not empty.
-        shard_key: Any text.
+        queues: The topic's writable queues, sorted and not empty.
+        shard_key: Any string.
 
     Raises:
-        InvalidParameterError: It is no text. Nothing was sent.
+        InvalidParameterError: The shard key is not a string. Nothing was sent.
     """
     if not isinstance(shard_key, str):
         kind = type(shard_key).__name__
@@ -312,20 +319,20 @@ def queue_of_key(queues: Sequence[MessageQueue], shard_key: str) -> MessageQueue
 
 
 class Priority(NamedTuple):
-    """Asks for the queues of a priority: of that number, or the last of a group with fewer."""
+    """Send target: the queue whose id is `level`, or else the broker group's last queue."""
 
     level: int
 
 
 class PublishList:
-    """A topic's publish list that finds a queue at once, however many there are."""
+    """A topic's writable queues, indexed for constant-time lookup."""
 
     def __init__(self, topic: str, queues: Sequence[MessageQueue] = ()) -> None:
         self.queues = tuple(queues)
         self.broker_names = tuple(dict.fromkeys(queue.broker_name for queue in queues))
         self._topic = topic
         self._places = {queue: place for place, queue in enumerate(self.queues)}
-        # The first group that has a queue comes last here, and stays.
+        # Iterate in reverse, so that the first broker group with a queue id wins.
         self._by_id = {queue.queue_id: queue for queue in reversed(self.queues)}
         self._by_priority: dict[int, tuple[MessageQueue, ...]] = {}
 
@@ -333,11 +340,11 @@ class PublishList:
         return f"<PublishList {self._topic} queues={len(self.queues)}>"
 
     def place(self, queue: MessageQueue) -> int | None:
-        """Returns the position of a queue in the list, None if it is not there."""
+        """Return the index of a queue in the list, or None if it is absent."""
         return self._places.get(queue)
 
     def by_priority(self, priority: Priority) -> tuple[MessageQueue, ...]:
-        """Returns the queues, one in each broker group, that are for a priority."""
+        """Return the queue for a priority in each broker group."""
         level = min(priority.level, max(self._by_id, default=0))
         if level not in self._by_priority:
             found: dict[str, MessageQueue] = {}
@@ -348,7 +355,7 @@ class PublishList:
         return self._by_priority[level]
 
     def explicit(self, wanted: MessageQueue | int) -> MessageQueue:
-        """Returns the queue asked for; a bare id means that queue of the first broker that has it.
+        """Return the requested queue. A bare id selects the first broker group that has it.
 
         Raises:
             InvalidParameterError: The topic has no such queue. Nothing was sent.
@@ -362,18 +369,18 @@ class PublishList:
 
 
 class RoundRobin:
-    """Takes turns over a list that may change between calls."""
+    """Round-robin cursor over a list whose length may change between calls."""
 
     def __init__(self, start: int = 0) -> None:
         self._next = start
 
     def order(self, count: int) -> Iterator[int]:
-        """Returns all indexes below `count`, beginning with the one whose turn it is."""
+        """Return all indexes below `count`, starting at the cursor."""
         start = self._next % count if count else 0
         return chain(range(start, count), range(start))
 
     def taken(self, index: int) -> None:
-        """Notes that `index` had its turn."""
+        """Move the cursor past `index`."""
         self._next = index + 1
 
 
@@ -382,60 +389,60 @@ _SPREAD_MIN = 32
 
 
 class TopicLines:
-    """Holds a topic's messages until a lane takes them.
+    """The unsent messages of one topic.
 
-    `line` is for messages that any queue may take; pinned ones wait in their lane, or in
-    `unplaced` as long as the route does not show their queue.
+    Messages that any queue may take wait in `shared`. Pinned messages wait in their `QueueBuffer`,
+    or in `_unplaced` until the route contains their queue.
     """
 
     def __init__(self, name: str, turn: int = 0) -> None:
-        """Begins with the queue at place `turn` of the topic's, counted round and round."""
+        """Start the round robin at the given index, modulo the number of queues."""
         self.name = name
         self.route: TopicRoute | None = None
-        self.resolving = False  # a task is asking for the route
+        self.resolving = False  # a task is fetching the route
         self.line: deque[Pending] = deque()
-        self._batched = 0  # messages in it beyond one an item: those of user-made batches
+        self._batched = 0  # messages in `shared` minus items, due to explicit batches
         self._unplaced: deque[tuple[Pending, Target, str | None]] = deque()
         self._lanes: dict[MessageQueue, Lane] = {}
         self._publish = PublishList(name)
         self._publish_lanes: list[Lane] = []
-        self._ready: dict[MessageQueue, Lane] = {}  # idle lanes that have messages of their own
-        self.streams: set[Lane] = set()  # the common line sends their groups no more for now
+        self._ready: dict[MessageQueue, Lane] = {}  # idle buffers with pinned messages
+        self.streams: set[Lane] = set()  # their broker groups get no shared batch for now
         self._turn = RoundRobin(turn)
         self._stored_at = 0.0
 
     def __repr__(self) -> str:
         return (
-            f"<TopicLines {self.name} line={len(self.line)} unplaced={len(self._unplaced)} "
-            f"lanes={len(self._lanes)}>"
+            f"<TopicAccumulator {self.name} shared={len(self.shared)} "
+            f"unplaced={len(self._unplaced)} buffers={len(self._buffers)}>"
         )
 
     @property
     def needs_route(self) -> bool:
-        """Whether something waits that the route at hand gives no place to."""
+        """Whether the route is missing or has no queue for a waiting message."""
         has_no_lane = bool(self.line) and not self._publish_lanes
         return self.route is None or bool(self._unplaced) or has_no_lane
 
     @property
     def has_more(self) -> bool:
-        """Whether something waits here that is not under way."""
+        """Whether messages are waiting to be dispatched."""
         return bool(self.line or self._ready or self._unplaced)
 
     def use(self, route: TopicRoute) -> None:
-        """Takes a (newer) route. Lanes of queues that are gone send what they hold, then idle."""
+        """Switch to a new route. Buffers of removed queues still send their messages."""
         self.route = route
         self._publish = PublishList(self.name, route.publish_queues)
         self._publish_lanes = [self.lane(queue) for queue in route.publish_queues]
 
     def lane(self, queue: MessageQueue) -> Lane:
-        """Returns the lane of a queue."""
+        """Return a queue's buffer, creating it if necessary."""
         lane = self._lanes.get(queue)
         if lane is None:
             lane = self._lanes[queue] = Lane(queue)
         return lane
 
     def place(self, pending: Pending, queue: Target, shard_key: str | None) -> None:
-        """Puts a message where it waits: see the class."""
+        """Add a message to the shared buffer, to its queue's buffer or to the unplaced list."""
         if queue is None and shard_key is None:
             self.line.append(pending)
             self._batched += pending.count - 1
@@ -445,14 +452,14 @@ class TopicLines:
             try:
                 target = self.choose(queue, shard_key)
             except (InvalidParameterError, RouteNotFoundError):
-                pass  # the queue may be newer than our route
+                pass  # the queue may be newer than the cached route
             else:
                 self._pin(pending, target)
                 return
         self._unplaced.append((pending, queue, shard_key))
 
     def place_unplaced(self) -> list[tuple[Pending, DLedgerError]]:
-        """Places what waited for a fresh route; returns what has no place in that one either."""
+        """Place messages after a route refresh. Return those that still fail, with the errors."""
         refused: list[tuple[Pending, DLedgerError]] = []
         while self._unplaced:
             pending, queue, shard_key = self._unplaced.popleft()
@@ -463,10 +470,10 @@ class TopicLines:
         return refused
 
     def choose(self, queue: Target, shard_key: str | None) -> MessageQueue:
-        """Returns the queue asked for, or the one whose turn it is.
+        """Select a queue by target or shard key, or else round robin.
 
         Raises:
-            InvalidParameterError: There is no such queue.
+            InvalidParameterError: The requested queue does not exist.
             RouteNotFoundError: The topic has no writable queue.
         """
         queues = self._publish.queues
@@ -483,26 +490,26 @@ class TopicLines:
         return queues[index]
 
     def count_min(self, configured: int) -> int:
-        """Returns the messages a batch should have before another lane gets one as well.
+        """Return the size that a batch should reach before another queue is used as well.
 
-        A request costs the replicas of a group together about as much as 150 small messages; but
-        another group's replicas have processors of their own.
+        A request costs a broker group about as much as 150 small messages. With several broker
+        groups, smaller batches pay off, because the groups work in parallel.
         """
         several = len(self._publish.broker_names) > 1
         return min(configured, _SPREAD_MIN) if several else configured
 
     @property
     def waiting(self) -> int:
-        """Messages in the common line; those of user-made batches count one by one."""
+        """Number of messages in the shared buffer, counting those in explicit batches."""
         return len(self.line) + self._batched
 
     def take_batch(self, *, count_max: int, bytes_max: int) -> list[Pending]:
-        """Takes the next of the common line that may leave together.
+        """Remove and return the next batch from the shared buffer.
 
         Args:
-            count_max: Messages. User-made batches are not cut: one that the even share ends in
-                is taken, or those behind it would wait for a lane in vain.
-            bytes_max: Of the batch body.
+            count_max: Maximum number of messages. Explicit batches cannot be split, so the limit is
+                rounded up. Otherwise the remainder would be left without an idle queue.
+            bytes_max: Maximum size of the batch body.
         """
         if not self._batched:
             return take_batch(self.line, count_max=count_max, bytes_max=bytes_max)
@@ -512,12 +519,12 @@ class TopicLines:
         return batch
 
     def return_batch(self, batch: list[Pending]) -> None:
-        """Puts messages back to the front of the common line, to be tried again."""
+        """Return messages to the front of the shared buffer for a retry."""
         put_back(self.line, batch)
         self._batched += total_messages(batch) - len(batch)
 
     def take_unroutable(self) -> list[Pending]:
-        """Takes all that cannot be sent because there is no route."""
+        """Remove and return all messages that cannot be sent without a route."""
         taken = [*self.line, *(pending for pending, _, _ in self._unplaced)]
         self.line.clear()
         self._batched = 0
@@ -525,40 +532,40 @@ class TopicLines:
         return taken
 
     def take_ready(self) -> list[Lane]:
-        """Takes the idle lanes that have messages of their own, for the caller to start."""
+        """Remove and return the idle buffers with pinned messages, for the caller to send."""
         ready = list(self._ready.values())
         self._ready.clear()
         return ready
 
     def put_back(self, lane: Lane, batch: list[Pending]) -> None:
-        """Puts messages of a busy lane back to the front, in order."""
+        """Return messages to the front of a busy buffer, in order."""
         lane.waiting.extendleft(reversed(batch))
 
     def stored(self, lane: Lane, now: float) -> None:
-        """Notes that a lane's messages have been stored."""
+        """Record a successful send from a buffer."""
         lane.stored_at = self._stored_at = now
 
     def stored_at(self, lane: Lane, batch: list[Pending]) -> float:
-        """Returns when the last message was stored of those that waited with these."""
+        """Return the time of the last successful send from the buffer in which `batch` waited."""
         return lane.stored_at if batch[0].pinned else self._stored_at
 
     def settled(self, lane: Lane) -> None:
-        """Notes that a busy lane is idle."""
+        """Mark a busy buffer as idle."""
         lane.busy = False
         if lane.waiting:
             self._ready[lane.queue] = lane
 
     def free_lanes(self, count_max: int, *conditions: Callable[[str], bool]) -> list[Lane]:
-        """Returns so many idle lanes in their turn, of the groups that are fittest.
+        """Return idle buffers of the preferred broker groups, in round-robin order.
 
-        It looks at no more lanes than it has to: a topic may have ten thousand. Groups with one of
-        `streams` are left out, unless there is nothing to gather: more waits than for one lane, or
-        something that travels alone.
+        The scan stops early, because a topic may have ten thousand queues. Broker groups with a
+        buffer in `streams` are skipped, unless waiting is pointless: either more than one batch is
+        ready, or the next message cannot be batched.
 
         Args:
-            count_max: Fewer if there are fewer.
-            conditions: On names of groups, the strictest first; one that no group meets is left
-                out.
+            count_max: Maximum number of buffers.
+            conditions: Predicates on broker group names, strictest first. The first predicate that
+                any broker group satisfies is used.
         """
         names = self._publish.broker_names
         for condition in conditions if len(names) > 1 else ():
@@ -581,13 +588,13 @@ class TopicLines:
         return list(islice(idle, count_max))
 
     def turn_taken(self, lane: Lane) -> None:
-        """Notes that a lane got a batch of the common line."""
+        """Advance the round robin past a buffer that took a batch from the shared buffer."""
         place = self._publish.place(lane.queue)
         if place is not None:
             self._turn.taken(place)
 
     def has_elsewhere(self, lane: Lane) -> bool:
-        """Whether another broker group could take what this lane cannot send."""
+        """Return whether the topic has writable queues in a broker group other than this one."""
         return any(name != lane.queue.broker_name for name in self._publish.broker_names)
 
     def _pin(self, pending: Pending, queue: MessageQueue) -> None:

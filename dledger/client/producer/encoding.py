@@ -1,4 +1,4 @@
-"""From a user's message to what travels: checks, unique key, properties, compression."""
+"""Encoding of application messages: validation, unique keys, properties and compression."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from dledger.message import (
     message_properties,
 )
 
-# Reserved names that are the user's to set: brokers act on them on the sender's behalf.
+# Reserved properties that applications may set to request a behavior from the broker.
 _SETTABLE = frozenset(
     {
         Property.WAIT,
@@ -69,23 +69,26 @@ def delayed(
     delay: float | datetime.timedelta | None,
     deliver_at: float | datetime.datetime | None,
 ) -> Message:
-    """Returns the message with the property that delays it; the same one without a delay.
+    """Return a copy of the message with a delay property, or the message itself if no delay.
 
     Args:
-        message: As the user made it; not changed.
-        delay: Seconds, or a timedelta, from when the broker gets it.
-        deliver_at: Seconds since the epoch, or a time that knows its zone.
+        message: The application's message, which is not modified.
+        delay: Seconds or a timedelta, counted from when the broker receives the message.
+        deliver_at: Seconds since the epoch, or a timezone-aware datetime.
 
     Raises:
-        InvalidParameterError: Both are given, a delay is negative, or a time has no zone.
-        MessageRejectedError: The message says itself when it is to be delivered.
+        InvalidParameterError: Both arguments are given, a value is out of range, or the datetime is
+            naive.
+        MessageRejectedError: The message already has a delay property.
     """
     if delay is None and deliver_at is None:
         return message
     if delay is not None and deliver_at is not None:
-        raise InvalidParameterError("give a delay or a time to deliver at, not both")
+        raise InvalidParameterError("pass delay or deliver_at, not both")
     if not _DELAYS.isdisjoint(message.properties):
-        raise MessageRejectedError("the message has a property that delays it already")
+        raise MessageRejectedError(
+            "the message already has a delay property: omit delay and deliver_at"
+        )
     if delay is not None:
         seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
         name = Property.TIMER_DELAY_MS
@@ -95,26 +98,26 @@ def delayed(
         name = Property.TIMER_DELIVER_MS
         if isinstance(deliver_at, datetime.datetime):
             if deliver_at.tzinfo is None:
-                raise InvalidParameterError("a time to deliver at needs a time zone")
+                raise InvalidParameterError("deliver_at is a naive datetime: it needs a time zone")
             deliver_at = deliver_at.timestamp()
         seconds = deliver_at or 0.0
         if not 0 <= seconds < _SECONDS_MAX:
             raise InvalidParameterError(f"{deliver_at} is not a valid delivery time")
-    # Rounded up: never early.
+    # Round up, so that the message is never delivered early.
     value = str(math.ceil(round(seconds * 1000, 3)))
     return msgspec.structs.replace(message, properties={**message.properties, name: value})
 
 
 def prioritized(message: Message, priority: int | None, *places: object) -> Message:
-    """Returns the message with its priority; the same one if that is None.
+    """Return a copy of the message with a priority, or the message itself if that is None.
 
     Args:
-        message: As the user made it; not changed.
-        priority: From 0.
-        places: What else decides about its queue; all None.
+        message: The application's message, which is not modified.
+        priority: An integer, 0 or more.
+        targets: The other arguments that select a queue. All must be None.
 
     Raises:
-        InvalidParameterError: It is below 0, or no number, or something else decides.
+        InvalidParameterError: The priority is invalid or is combined with another target.
     """
     if priority is None:
         return message
@@ -127,29 +130,29 @@ def prioritized(message: Message, priority: int | None, *places: object) -> Mess
 
 
 def place_of(message: Message) -> Priority | None:
-    """Returns which queues a message may go to by its priority; None if it has none."""
+    """Return the send target for a message's priority, or None if it has no priority."""
     text = message.properties.get(Property.PRIORITY, "")
     return Priority(int(text)) if text.isascii() and text.isdigit() else None
 
 
 def refuse_delay(message: Message) -> None:
-    """Refuses a delay where the cluster would not keep it: on a half message.
+    """Reject a delay on a half message, for which brokers would ignore it.
 
     Raises:
-        MessageRejectedError: The message has a property that delays it.
+        MessageRejectedError: The message has a delay property.
     """
     if not _DELAYS.isdisjoint(message.properties):
         raise MessageRejectedError("a transactional message cannot be delayed")
 
 
 class MessageEncoder:
-    """Encodes messages for one producer. Each message gets its unique key here, once."""
+    """Message encoder of one producer. It assigns each message's unique key exactly once."""
 
     def __init__(self, config: ProducerConfig, unique_keys: UniqueKeyGenerator) -> None:
         self._config = config
         self._unique_keys = unique_keys
-        self._tags: dict[str, bytes] = {}  # tag -> its checked property; bounded
-        # A body up to this size is neither refused nor compressed, and never too much for a batch.
+        self._tags: dict[str, bytes] = {}  # bounded cache of encoded tag properties
+        # A body up to this size is accepted, is not compressed and always fits in a batch.
         self._plain_bytes_max = min(
             config.message_bytes_max,
             (config.compress_min_bytes or config.message_bytes_max + 1) - 1,
@@ -157,14 +160,13 @@ class MessageEncoder:
         )
 
     def encode(self, message: Message, future: asyncio.Future[Any]) -> Pending:
-        """Returns the message ready to travel, but for its key: see `give_keys`.
+        """Validate and encode a message. Its key may be assigned later, by `assign_keys`.
 
         Raises:
-            MessageRejectedError: Body too large, or a property that is not allowed. Nothing was
-                sent.
+            MessageRejectedError: The body or a property is invalid or too large. Nothing was sent.
         """
         body = message.body
-        if (  # nearly every message: what `_encode_any` would do
+        if (  # fast path, equivalent to `_encode_any`
             type(body) is bytes
             and len(body) <= self._plain_bytes_max
             and not message.properties
@@ -177,16 +179,11 @@ class MessageEncoder:
         return self._encode_any(message, future)
 
     def give_keys(self, items: Sequence[Pending]) -> None:
-        """Gives messages that are about to leave their keys, unless they have them."""
+        """Assign unique keys to the messages that have none."""
         give_keys(items, self._unique_keys.take)
 
     def _encode_any(self, message: Message, future: asyncio.Future[Any]) -> Pending:
-        """Returns the message as `encode` does.
-
-        Raises:
-            MessageRejectedError: Body too large, or a property that is not allowed. Nothing was
-                sent.
-        """
+        """Encode a message without the fast path. See `encode`."""
         body = message.body
         if type(body) is not bytes:
             body = self._as_bytes(body)
@@ -210,11 +207,11 @@ class MessageEncoder:
         return pending
 
     def encode_batch(self, messages: Sequence[Message], future: asyncio.Future[Any]) -> Pending:
-        """Returns messages of one topic as one request, stored together or not at all.
+        """Encode messages of one topic as an explicit batch, which is stored atomically.
 
         Raises:
-            MessageRejectedError: No messages, several topics, a message that cannot share a batch,
-                or more bytes than a batch may have. Nothing was sent.
+            MessageRejectedError: The batch is empty or too large, mixes topics, or contains a
+                message that cannot be batched. Nothing was sent.
         """
         if not messages:
             raise MessageRejectedError("a batch needs at least one message")
@@ -234,7 +231,8 @@ class MessageEncoder:
             size += element.size_bytes
             if size > self._config.message_bytes_max:
                 raise MessageRejectedError(
-                    f"a batch may have {self._config.message_bytes_max} bytes; send it in parts"
+                    f"a batch may have at most {self._config.message_bytes_max} "
+                    "bytes; send it in parts"
                 )
             elements.append(element)
         self.give_keys(elements)
@@ -242,9 +240,10 @@ class MessageEncoder:
         return Pending(future, "", encode_elements(elements), b"", keys=keys)
 
     def _encode_similar(self, messages: Sequence[Message]) -> tuple[bytes, list[str]] | None:
-        """Returns the elements and keys of messages that differ in their bodies only.
+        """Return the body and keys of a uniform batch, whose messages differ only in their bodies.
 
-        None if they are not of that kind or too large: the general way knows why.
+        Return None if the batch is not uniform or may be too large. The general path then encodes
+        it or reports the error.
         """
         topic, tags = messages[0].topic, messages[0].tags
         properties = self._tags.get(tags)
@@ -261,7 +260,7 @@ class MessageEncoder:
             ):
                 return None
         bodies = [message.body for message in messages]
-        # No more than this: a key's property and the lengths take fewer bytes.
+        # 128 bytes is an upper bound for the key property and the length fields.
         if (
             sum(map(len, bodies)) + len(bodies) * (128 + len(properties))
             > self._config.message_bytes_max
@@ -271,7 +270,7 @@ class MessageEncoder:
         return encode_similar(bodies, properties, unique_keys), unique_keys
 
     def _properties(self, message: Message) -> tuple[str, bytes]:
-        """Returns key and properties; no key, and properties without one, if it comes later."""
+        """Return the unique key and the encoded properties. The key is "" if assigned later."""
         properties = message.properties
         if not properties and not message.keys:
             tags = self._tags.get(message.tags)
@@ -285,10 +284,10 @@ class MessageEncoder:
         return key, encode_properties(merged)
 
     def _tags_property(self, tags: str) -> bytes:
-        """Returns the property of a tag, which is checked here, once, with a key beside it."""
+        """Encode and cache a tag's property, checking that it leaves space for a unique key."""
         raw = encode_properties(message_properties(Message("", b"", tags=tags)))
-        # All keys are of one length. Without this a tag that only just fits by itself would make
-        # the whole batch around it fail.
+        # All generated keys have the same length. Without this check, a tag that fits only without
+        # the key would fail its whole batch.
         check_properties(raw + encode_properties({Property.UNIQUE_KEY: "0" * 32}))
         if len(self._tags) < 1024:
             self._tags[tags] = raw

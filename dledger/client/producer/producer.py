@@ -1,16 +1,14 @@
-"""Sends messages: batches by itself, keeps order per queue, survives fail-overs.
+"""The asyncio producer, with automatic batching, ordering per queue and failover.
 
-How a message travels: `send` encodes it and, if there is room, puts it where it belongs: into the
-lane of its queue, or into the topic's common line if any queue will do. At the end of the loop's
-turn every idle lane takes a batch. Its first attempt is made at once; unless that succeeds, a task
-goes on with attempts until it is acknowledged, refused for good, or out of time; only then may the
-lane send again, so a queue's messages are stored in the order they were sent even across retries.
+`send` encodes a message and, within the in-flight limits, adds it to its queue's buffer or to the
+topic's shared buffer. At the end of the loop iteration, each idle queue takes a batch and makes its
+first attempt immediately. If that attempt fails, a task retries until the batch is acknowledged,
+permanently rejected or timed out. Only then does the queue send its next batch, so retries cannot
+reorder messages.
 
-What `send` returns: a future that a task can be made of as well.
-
-`asyncio.create_task` takes coroutines only, by their methods. `send` is none, so that a message is
-on its way, and in its place, when the call returns; but programs write
-`create_task(producer.send(...))` all the same, as with whatever else they call on a loop.
+`send` is a plain function, so the message has its position in the order when the call returns.
+Applications nevertheless write `create_task(producer.send(...))`, and `asyncio.create_task` accepts
+only objects with the coroutine methods. The returned future therefore implements these methods too.
 """
 
 from __future__ import annotations
@@ -90,50 +88,52 @@ logger = logging.getLogger(__name__)
 
 
 class Result(asyncio.Future[SendResult]):
-    """The result of a message to come."""
+    """Future for the result of a send."""
 
     __slots__ = ()
 
 
 class Sending(Result):
-    """The same, as long as nobody has treated it as a future among others.
+    """A `SendFuture` that also acts as a coroutine, until it is first hashed.
 
-    `asyncio.wait` and its like refuse coroutines. They put what they get into a set first; so what
-    is in a set is a future only.
+    `asyncio.wait` and similar functions reject coroutines, but put their arguments into a set
+    first. Hashing therefore turns this object into a plain future.
     """
 
     __slots__ = ()
 
     def __hash__(self) -> int:
-        """Returns the future's hash; makes it one like others."""
+        """Convert this object to a plain `SendFuture` and return its hash."""
         self.__class__ = Result  # type: ignore[assignment]
         return hash(self)
 
     def send(self, _value: None) -> Sending:
-        """Goes on as the coroutine of a task: waits for itself, or ends with its result."""
+        """Resume as a coroutine: yield this future if pending, otherwise finish with its result."""
         if self.done():
             raise StopIteration(self.result())
         self._asyncio_future_blocking = True
         return self
 
     def throw(self, error: Any, value: Any = None, _trace: Any = None) -> NoReturn:
-        """Ends the coroutine of a task with an exception: it was cancelled."""
+        """Raise an exception in the coroutine, as on cancellation of its task."""
         raise error if value is None else value
 
     def close(self) -> None:
-        """Ends the coroutine of a task that never ran; the message is on its way."""
+        """Close the coroutine. The message is still sent."""
 
 
 _NAMESERVER_PATIENCE_S = 3.0
 
 
 class AsyncProducer(AsyncLifetime):
-    """Sends messages from an asyncio program.
+    """Asyncio client that sends messages.
 
-    Use as `async with AsyncProducer("group") as producer`, or call `start` and `close`.
+        async with AsyncProducer("shop") as producer:
+            result = await producer.send(Message("orders", b"..."))
 
-    Concurrency:
-        Methods belong to the loop that `start` ran on.
+    The producer batches messages automatically, preserves their order within each queue and retries
+    across leader changes. Use it as an async context manager, or call `start` and `close`. Call its
+    methods on the event loop that ran `start`.
     """
 
     def __init__(
@@ -149,24 +149,24 @@ class AsyncProducer(AsyncLifetime):
         clock: Clock | None = None,
         unique_keys: UniqueKeyGenerator | None = None,
     ) -> None:
-        """Checks the arguments; connects to nothing.
+        """Validate the arguments without connecting.
 
         Args:
-            group: Producer group; a name for the application, seen by operators.
-            nameserver: `host:port`, several joined by `;`, or a sequence; by default the variable
-                `DLEDGER_NAMESERVER`.
-            tls: `True`, or a `TlsConfig` that names an authority; by default as the variables
-                `DLEDGER_TLS`, `DLEDGER_TLS_CA`, … say, and else in plain text.
-            access_key, secret_key: Name and secret of a user, if the cluster asks for one; by
-                default the variables `DLEDGER_ACCESS_KEY` and `DLEDGER_SECRET_KEY`, or the file
-                that `DLEDGER_CREDENTIALS` names.
-            hooks: Run around each send, from the call to the result; see `dledger.client.hooks`.
+            group: The producer group, which identifies the application to operators.
+            nameserver: One `host:port`, several joined by `;`, or a sequence. Defaults to the
+                environment variable `DLEDGER_NAMESERVER`.
+            tls: True to use TLS, or a `TlsConfig`, for example with a private CA. Defaults to
+                `DLEDGER_TLS`, `DLEDGER_TLS_CA` and related variables; if none is set, TLS is off.
+            access_key, secret_key: The user's name and secret, if the cluster requires
+                authentication. Default to `DLEDGER_ACCESS_KEY` and `DLEDGER_SECRET_KEY`, or to the
+                file named by `DLEDGER_CREDENTIALS`.
+            hooks: Hooks that run around each send. See `dledger.client.hooks`.
             config: Timeouts and limits.
-            clock: For tests.
-            unique_keys: For tests.
+            clock: Replaces the system clock, for tests.
+            unique_keys: Replaces the generator of unique keys, for tests.
 
         Raises:
-            ConfigError, InvalidParameterError: An argument is wrong.
+            ConfigError, InvalidParameterError: An argument is invalid.
         """
         validate_group(group)
         self.group = group
@@ -187,9 +187,9 @@ class AsyncProducer(AsyncLifetime):
         self._sender = BatchSender(self._session, self.config, group, clock)
         self._tracer = Tracer(self._session, group) if self.config.trace else None
         self._topics: dict[str, TopicLines] = {}
-        self._turn = 0  # which queue a topic begins with; drawn by `start`
-        self._dirty: dict[str, None] = {}  # in the order of their first message
-        self._held_back: dict[str, None] = {}  # topics whose common line has found no lane
+        self._turn = 0  # first round-robin index of each topic; set by `start`
+        self._dirty: dict[str, None] = {}  # topics to dispatch, in order of first message
+        self._held_back: dict[str, None] = {}  # topics whose shared buffer found no idle queue
         self._overflow: deque[tuple[TopicLines, Pending, Target, str | None]] = deque()
         self._in_flight = 0
         self._in_flight_bytes = 0
@@ -198,11 +198,11 @@ class AsyncProducer(AsyncLifetime):
         self._tasks = TaskSet()
         self._idle = asyncio.Event()
         self._room = asyncio.Event()
-        self._full = False  # whether `_room` is cleared
+        self._full = False  # true while `_has_capacity` is cleared
         self._idle.set()
         self._room.set()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._now = clock.monotonic  # that of the loop, once there is one
+        self._now = clock.monotonic  # replaced by the loop's clock in `start`
         self._closing = False
         self._closed_at = self._stored_at = 0.0  # on the loop's clock
         self._end: asyncio.Task[None] | None = None
@@ -214,17 +214,21 @@ class AsyncProducer(AsyncLifetime):
             f"waiting={len(self._overflow)} {'closed' if self._closing else 'open'}>"
         )
 
-    # --- life ---------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Makes the producer ready. Needs no broker or nameserver to be up yet."""
+        """Start the producer. No broker or nameserver needs to be reachable yet.
+
+        Raises:
+            ClientClosedError: (definite) The producer has been closed.
+        """
         if self._closing:
             raise ClientClosedError("a closed producer cannot be started again; make a new one")
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._now = self._loop.time
             self._sender.producer_id = producer_id_of(self._unique_keys())
-            # Many short-lived producers shall not all fill the first queue.
+            # Start at a random queue, so that short-lived producers do not all use the first.
             self._turn = int(self._sender.producer_id, 16)
             forks.tell_in_child(self)
             _started.add(self)
@@ -233,12 +237,11 @@ class AsyncProducer(AsyncLifetime):
                 self._tracer.start()
 
     async def close(self) -> None:
-        """Waits until every message accepted has its result, then disconnects.
+        """Wait until every accepted message has a result, then disconnect.
 
-        New sends are refused at once. It ends at the latest `send_timeout_s` after the cluster has
-        taken a message for the last time. A second call waits for the first one to end.
-
-        Concurrency: cancelling it ends the waiting, not the closing.
+        New sends are rejected immediately. The wait ends at most `send_timeout_s` after this call
+        or after the last successful send, whichever is later. A second call waits for the first to
+        finish. Cancelling this call stops the wait, but the producer still closes.
         """
         if not self._closing:
             self._closing = True
@@ -255,21 +258,21 @@ class AsyncProducer(AsyncLifetime):
         await self._session.close()
 
     async def _loop_ends(self) -> None:
-        """Closes what nobody has closed; and soon, if whoever did so no longer waits for it."""
+        """Close the producer at loop shutdown. If it is already closing, wait only briefly."""
         if self._end is None:
             await self.close()
-        else:  # to disconnect ends every message: stored, not stored, or unknown
+        else:  # disconnecting resolves every remaining future
             await hurry(self._end, self._session.close)
 
     def interpreter_ends(self) -> None:
-        """Says what nobody can be told any more: its loop was closed before it was."""
+        """Warn at interpreter exit if the event loop was closed with messages in flight."""
         left = self._in_flight + len(self._overflow)
         if left and self._loop is not None and self._loop.is_closed():
-            text = "loop closed with messages under way, which may be stored or not: %d group=%s"
+            text = "loop closed with messages in flight, which may be stored or not: %d group=%s"
             logger.warning(text, left, self.group)
 
     def forked(self) -> None:
-        """Leaves everything to the parent, in a child that was forked from it."""
+        """Disable the producer in a forked child, leaving its messages to the parent."""
         self._loop, self._closing = None, True
         self._absence = f"the producer is not usable here: {forks.LEFT_BEHIND}"
 
@@ -285,37 +288,42 @@ class AsyncProducer(AsyncLifetime):
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
     ) -> asyncio.Future[SendResult]:
-        """Sends one message; await the returned future for its result.
+        """Send one message, and return a future for its result.
 
-        At most `in_flight_max` messages are under way; others wait their turn in order. Messages
-        for one queue are stored in the order of these calls.
+        The send starts even if the future is never awaited. At most `in_flight_max` messages are in
+        flight; further messages wait in order. Messages for the same queue are stored in the order
+        of the calls.
+
+        Pass at most one of `queue`, `shard_key` and `priority`. Without them the producer chooses a
+        queue.
 
         Args:
-            message: What to send.
-            queue: Send to exactly this queue (or the queue of this id).
-            shard_key: Send to the queue of this key: equal keys, same queue.
-            delay: Seconds, or a timedelta, after which consumers get it, from when the broker
-                gets it. At most what the cluster allows, 45 days by default.
-            deliver_at: Seconds since the epoch, or a datetime with a zone, at which they get it; a
-                time in the past means at once.
-            priority: How urgent it is in a topic with priorities, from 0: those who pop get what is
-                more urgent first.
+            message: The message to send.
+            queue: The queue to send to, or its id.
+            shard_key: A string that selects the queue. Equal keys go to the same queue.
+            delay: Seconds or a timedelta until consumers receive the message, counted from when the
+                broker receives it. The cluster limits the delay, by default to 45 days.
+            deliver_at: The delivery time, as seconds since the epoch or a timezone-aware datetime.
+                A time in the past means immediately. Cannot be combined with `delay`.
+            priority: The message's priority, 0 or more, in a topic with priorities. Consumers that
+                pop receive higher priorities first.
 
         Returns:
-            A future, already scheduled: to be awaited, or made a task of. Cancelling it stops the
-            waiting, not the message.
+            A future that can be awaited or passed to `asyncio.create_task`. Awaiting it raises the
+            errors below. Cancelling it does not cancel the send.
 
         Raises:
-            ClientClosedError: (definite) Closed or not started.
-            MessageRejectedError, InvalidParameterError: (definite) Badly formed, or no such queue.
-            FlowControlError: (definite) `waiting_max` messages wait already.
+            ClientClosedError: (definite) The producer is closed or was not started.
+            MessageRejectedError, InvalidParameterError: (definite) The message or an argument is
+                invalid, or the queue does not exist.
+            FlowControlError: (definite) `waiting_max` messages are already waiting.
             RouteNotFoundError: (definite) No nameserver knows a broker for the topic.
-            BrokerResponseError: The broker refused the message for good; see `definite`.
-            SendFailedError: Attempts ended without success; `definite` says whether the message may
-                be stored all the same.
+            BrokerResponseError: The broker rejected the message permanently; see `definite`.
+            SendFailedError: All attempts failed. Unless the error is `definite`, the message may
+                have been stored.
 
         Durability:
-            A result means: committed, on the disks of a majority of replicas.
+            A result means that the message is committed, on the disks of a majority of replicas.
         """
         if self._loop is None or self._closing:
             refused = Sending(loop=asyncio.get_running_loop())
@@ -348,15 +356,12 @@ class AsyncProducer(AsyncLifetime):
         queue: Target = None,
         shard_key: str | None = None,
     ) -> asyncio.Future[SendResult]:
-        """Sends a half message, for `AsyncTransactionProducer`.
+        """Send a half message. Used by `AsyncTransactionProducer`; errors are as for `send`.
 
         Args:
             message: The message, without reserved properties.
-            extra: Reserved properties that make it a half message.
-            queue, shard_key: As `send`.
-
-        Raises:
-            As `send`.
+            extra: The reserved properties that mark it as a half message.
+            queue, shard_key: As for `send`.
         """
         loop = self._check_open()
         future: asyncio.Future[SendResult] = loop.create_future()
@@ -380,16 +385,18 @@ class AsyncProducer(AsyncLifetime):
         queue: Target = None,
         shard_key: str | None = None,
     ) -> list[SendResult]:
-        """Sends messages of one topic to one queue, stored next to each other or not at all.
+        """Send messages of one topic atomically to one queue, at consecutive offsets.
 
-        Ordinary sends are batched anyway; this is for messages that belong together.
+        `send` already batches for throughput. Use this method if the messages must be stored
+        together or not at all. `queue` and `shard_key` are as for `send`.
 
         Returns:
-            One result a message, in order, with consecutive queue offsets.
+            One result per message, in order.
 
         Raises:
-            MessageRejectedError: (definite) Empty, several topics, too large, or not batchable.
-            Otherwise as `send`.
+            MessageRejectedError: (definite) The batch is empty or too large, mixes topics, or
+                contains a delayed or transactional message.
+            DLedgerError: As for `send`.
         """
         loop = self._check_open()
         future: asyncio.Future[list[SendResult]] = loop.create_future()
@@ -411,11 +418,13 @@ class AsyncProducer(AsyncLifetime):
         deliver_at: float | datetime.datetime | None = None,
         priority: int | None = None,
     ) -> None:
-        """Sends one message and does not ask what became of it: no result, no retry.
+        """Send one message without waiting for an acknowledgement or retrying.
+
+        The message may be lost without an error. The arguments are as for `send`.
 
         Raises:
             ClientClosedError, MessageRejectedError, RouteNotFoundError, ConnectFailedError:
-                (definite) It was not sent.
+                (definite) The message was not sent.
         """
         loop = self._check_open()
         future: asyncio.Future[SendResult] = loop.create_future()
@@ -437,28 +446,28 @@ class AsyncProducer(AsyncLifetime):
         target = topic.choose(queue, shard_key)
         deadline = loop.time() + self.config.send_timeout_s
         address = await self._session.leader(target.broker_name, deadline)
-        # Without the wish not to be forwarded: nobody would hear a refusal.
+        # Omit EXT_NO_FORWARD: a one-way request cannot receive a "not leader" response.
         header = send_header(self.config, self.group, target, [pending], self._clock.wall_ms())
         await self._session.remoting.send_oneway(
             address, RequestCode.SEND_MESSAGE_V2, header, pending.body
         )
 
     async def request(self, message: Message, *, timeout_s: float = 3.0) -> ReceivedMessage:
-        """Sends a message and waits for the answer of a consumer that processes it.
+        """Send a request message and wait for a consumer's reply.
 
         Args:
-            message: The question.
-            timeout_s: For sending, processing and the answer.
+            message: The request message.
+            timeout_s: Total time for the send, the processing and the reply.
 
         Returns:
-            The answer: its body, and the properties that `reply` gave it.
+            The reply, with the body and properties that the consumer passed to `reply`.
 
         Raises:
-            RequestTimeoutError: No answer in time; the question may have been processed.
-            Otherwise as `send`.
+            RequestTimeoutError: No reply arrived in time. The request may have been processed.
+            DLedgerError: As for `send`.
 
         Durability:
-            The question is a message like others; the answer is not stored.
+            The request is stored like any other message. The reply is not stored.
         """
         self._check_open()
         question = Question(self._session, message, timeout_s)
@@ -467,17 +476,18 @@ class AsyncProducer(AsyncLifetime):
     async def reply(
         self, request: ReceivedMessage, body: bytes, *, properties: dict[str, str] | None = None
     ) -> None:
-        """Answers a request.
+        """Reply to a message that was sent with `request`.
 
         Args:
-            request: The question, as a consumer got it.
-            body: The answer, at most 4 MiB.
-            properties: Of the answer.
+            request: The request message, as the consumer received it.
+            body: The reply's body, at most 4 MiB.
+            properties: The reply's properties.
 
         Raises:
-            InvalidParameterError: (definite) The message is no request.
-            BrokerResponseError: (definite) Who asked is not connected any more.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: Not answered in time.
+            InvalidParameterError: (definite) The message is not a request.
+            BrokerResponseError: (definite) The requester is no longer connected.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: The broker did not respond
+                in time.
         """
         self._check_open()
         await send_reply(
@@ -485,22 +495,21 @@ class AsyncProducer(AsyncLifetime):
         )
 
     async def recall(self, handle: str) -> None:
-        """Takes a delayed message back before its time.
+        """Cancel a delayed message before it is delivered.
 
         Args:
-            handle: `recall_handle` of the result of its send.
+            handle: The `recall_handle` of the message's `SendResult`.
 
         Raises:
-            InvalidParameterError: (definite) It is no handle.
-            TooLateToRecallError: The message does not wait any more: it was delivered, or recalled
-                before. Not `definite` if an earlier attempt, which was not answered in time, may
-                have recalled it.
+            InvalidParameterError: (definite) The handle is malformed.
+            TooLateToRecallError: The message was already delivered or recalled. The error is not
+                `definite` if an earlier attempt timed out and may have recalled the message.
             BrokerResponseError: (definite) Recalling is not allowed.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: Not answered in time; it
-                may be recalled all the same.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: The broker did not respond
+                in time. The message may have been recalled.
 
         Durability:
-            On return it is committed that the message will never be delivered.
+            On return, the recall is committed and the message will never be delivered.
         """
         self._check_open()
         named = decode_handle(handle)
@@ -518,15 +527,18 @@ class AsyncProducer(AsyncLifetime):
             ) from None
 
     async def wait_room(self) -> None:
-        """Waits until a message could be under way at once: for producers faster than the cluster.
+        """Wait until the producer is below its in-flight limits. Safe to cancel.
 
-        Concurrency: safe to cancel.
+        Call this before `send` to apply backpressure when you do not await each result.
         """
         while not self._room.is_set() and not self._closing:
             await self._room.wait()
 
     def flush(self) -> None:
-        """Has what was sent so far leave now, without waiting for more to join it."""
+        """Dispatch buffered messages now, without waiting for larger batches.
+
+        This does not wait for the results; `wait_idle` does.
+        """
         self._dirty |= self._held_back
         self._held_back.clear()
         for name in self._dirty:
@@ -534,11 +546,11 @@ class AsyncProducer(AsyncLifetime):
         self._flush()
 
     async def wait_idle(self) -> None:
-        """Waits until every message accepted so far and meanwhile has its result."""
+        """Wait until every accepted message has a result, including messages sent meanwhile."""
         await self._idle.wait()
 
     def statistics(self) -> ProducerStatistics:
-        """Returns counters since the start and the present load."""
+        """Return the cumulative counters and the current load."""
         return ProducerStatistics(
             sent=self._sent,
             failed=self._failed,
@@ -550,7 +562,7 @@ class AsyncProducer(AsyncLifetime):
         )
 
     async def queues(self, topic: str) -> list[MessageQueue]:
-        """Returns the topic's writable queues, sorted.
+        """Return the topic's writable queues, sorted.
 
         Raises:
             RouteNotFoundError: (definite) No nameserver knows the topic.
@@ -558,11 +570,11 @@ class AsyncProducer(AsyncLifetime):
         route = await self._session.route(topic)
         return list(route.publish_queues)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     @property
     def session(self) -> ClientSession:
-        """The client's ties to the cluster, for the transaction producer."""
+        """The cluster session, which the transaction producer shares."""
         return self._session
 
     @property
@@ -580,7 +592,7 @@ class AsyncProducer(AsyncLifetime):
     def _hooked(
         self, messages: Sequence[Message], future: asyncio.Future[Any], *, is_half: bool = False
     ) -> Sequence[Message]:
-        """Returns what hooks make of messages. They are left when the future is done."""
+        """Enter the hooks and return the messages to send. The hooks exit with the future."""
         if self._sends is None:
             return messages
         return self._sends.begin(messages, self._session.client_id, future, is_half=is_half)
@@ -612,7 +624,7 @@ class AsyncProducer(AsyncLifetime):
         since = max(self._closed_at, self._stored_at) if self._closing else self._now()
         pending.deadline = since + config.send_timeout_s
         if queue is None and shard_key is None and not pending.keys:
-            topic.line.append(pending)  # what `place` would do
+            topic.line.append(pending)  # inlined fast path of `place`
         else:
             topic.place(pending, queue, shard_key)
         count = self._in_flight = self._in_flight + 1
@@ -627,7 +639,7 @@ class AsyncProducer(AsyncLifetime):
         dirty[topic.name] = None
 
     def _flush(self) -> None:
-        """Runs once at the end of a loop turn that brought messages."""
+        """Dispatch the topics that received messages during this loop iteration."""
         dirty, self._dirty = self._dirty, {}
         for name in dirty:
             self._dispatch(self._topics[name])
@@ -635,7 +647,7 @@ class AsyncProducer(AsyncLifetime):
             self._session.remoting.flush()
 
     def _dispatch(self, topic: TopicLines) -> None:
-        """Gives every idle lane of the topic what it may send now."""
+        """Start a batch on every idle queue of the topic for which messages are waiting."""
         route = self._session.routes.route(topic.name)
         if route is not None and route is not topic.route:
             topic.use(route)
@@ -650,7 +662,7 @@ class AsyncProducer(AsyncLifetime):
             self._start(topic, lane, batch)
         count_min = topic.count_min(config.batch_messages_min)
         while topic.line:
-            # More lanes than this would get nothing of what waits.
+            # The waiting messages cannot fill batches for more queues than this.
             useful = -(-topic.waiting // count_min)
             lanes = topic.free_lanes(useful, self._sender.is_quick, self._session.has_leader)
             if not lanes:
@@ -669,7 +681,7 @@ class AsyncProducer(AsyncLifetime):
             self._start(topic, lanes[0], batch)
 
     async def _resolve(self, topic: TopicLines) -> None:
-        """Gets a route for what has no place; ends what has none in a fresh one either."""
+        """Refresh the route, and fail the messages for which it still has no queue."""
         try:
             route = await self._ask_route(topic)
         except DLedgerError as error:
@@ -686,7 +698,7 @@ class AsyncProducer(AsyncLifetime):
         self._dispatch(topic)
 
     async def _ask_route(self, topic: TopicLines) -> TopicRoute:
-        """Asks for a route; nameservers that cannot be reached get a moment to come back."""
+        """Fetch a topic's route, retrying briefly while the nameservers are unreachable."""
         loop = self._running_loop
         give_up = loop.time() + min(self.config.send_timeout_s, _NAMESERVER_PATIENCE_S)
         failures = 0
@@ -712,7 +724,7 @@ class AsyncProducer(AsyncLifetime):
         allow_time(batch, stored_at, self._now(), self.config.send_timeout_s)
 
         def ended(found: Attempt | Outcome | None) -> None:
-            if lane in topic.streams:  # after the callers that this wakes: they often send again
+            if lane in topic.streams:  # run after the woken callers, which often send again
                 self._running_loop.call_soon(self._go_on_behind, topic, lane)
             if isinstance(found, Outcome):
                 self._settle(topic, lane, found)
@@ -724,7 +736,7 @@ class AsyncProducer(AsyncLifetime):
             ended(None)
 
     def _go_on_behind(self, topic: TopicLines, lane: Lane) -> None:
-        """Sends what has gathered behind a first attempt; nothing waits for further ones."""
+        """Dispatch the messages that accumulated during a first attempt. Retries hold none back."""
         topic.streams.discard(lane)
         if topic.line:
             self._dispatch(topic)
@@ -737,7 +749,7 @@ class AsyncProducer(AsyncLifetime):
                 lane.queue, batch, may_leave=topic.has_elsewhere(lane), attempt=attempt
             )
         except (Exception, asyncio.CancelledError) as error:
-            # A bug of ours, or somebody cancels tasks at random: nobody may wait for ever for that.
+            # A bug or an external cancellation must not leave the callers waiting forever.
             logger.exception("send failed unexpectedly queue=%s", lane.queue)
             if not isinstance(error, Exception):
                 error = SendFailedError("cancelled", attempts=1, outcome_unknown_attempts=1)
@@ -748,7 +760,7 @@ class AsyncProducer(AsyncLifetime):
         self._settle(topic, lane, outcome)
 
     def _settle(self, topic: TopicLines, lane: Lane, outcome: Outcome) -> None:
-        """Takes what became of a lane's batch; the lane goes on."""
+        """Process the outcome of a batch and dispatch the next messages."""
         if outcome.again:
             if outcome.again[0].pinned:
                 topic.put_back(lane, outcome.again)
@@ -765,7 +777,7 @@ class AsyncProducer(AsyncLifetime):
             self._dispatch(topic)
 
     def _refuse_all(self, items: list[Pending], error: DLedgerError) -> None:
-        """Ends messages that never left."""
+        """Fail messages that were never sent."""
         for item in items:
             if not item.future.done():
                 item.future.set_exception(final_error(item, error))

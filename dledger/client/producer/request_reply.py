@@ -1,8 +1,8 @@
-"""Questions that wait for an answer: request and reply over messages.
+"""Request-reply messaging.
 
-A request is an ordinary message that names the client that asks and a number of the question; the
-consumer that processes it sends an answer with the same names, which the broker pushes to the
-client over its own connection. Nothing of the answer is stored: a client that dies does not get it.
+A request is an ordinary message with the requester's client id and a correlation id. The consumer
+sends a reply with the same two properties, and the broker pushes it over the requester's
+connection. Replies are not stored, so a requester that dies loses its reply.
 """
 
 from __future__ import annotations
@@ -37,16 +37,18 @@ def reply_header(
     properties: dict[str, str],
     now_ms: int,
 ) -> SendMessageHeaderV2:
-    """Returns the header of an answer.
+    """Build the header of a reply.
 
     Raises:
-        InvalidParameterError: The message is no request.
+        InvalidParameterError: The message is not a request.
     """
     named = request.properties
     client_id = named.get(Property.REPLY_TO_CLIENT, "")
     name = named.get(Property.CORRELATION_ID, "")
     if not client_id or not name:
-        raise InvalidParameterError("the message is not a request: it does not say who asks")
+        raise InvalidParameterError(
+            "the message is not a request: it lacks a reply-to client or a correlation id"
+        )
     merged = {
         **properties,
         _MESSAGE_TYPE: "reply",
@@ -64,7 +66,7 @@ def reply_header(
 
 
 def reply_topic(request: ReceivedMessage) -> str:
-    """Returns the topic to which answers go.
+    """Return the reply topic of the request's cluster.
 
     Raises:
         InvalidParameterError: The message does not name its cluster.
@@ -76,7 +78,7 @@ def reply_topic(request: ReceivedMessage) -> str:
 
 
 class Question:
-    """One request and the wait for its answer."""
+    """One request message and the wait for its reply."""
 
     def __init__(self, session: ClientSession, message: Message, timeout_s: float) -> None:
         if session.requests is None:
@@ -89,28 +91,28 @@ class Question:
     async def ask(
         self, send: Callable[[Message], Awaitable[SendResult]], *, guess_queues: int
     ) -> ReceivedMessage:
-        """Sends the question and returns the answer; once only.
+        """Send the request and return the reply. Call this only once.
 
         Raises:
-            RequestTimeoutError: No answer in time.
-            Otherwise as `send`.
+            RequestTimeoutError: No reply arrived in time.
+            DLedgerError: As for `AsyncProducer.send`.
         """
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._be_known(guess_queues)
                 result = await send(self._message)
                 if result.attempts > 1:
-                    # Another leader, perhaps, who does not know us yet.
+                    # A retry may have reached a new leader, where this client is not registered.
                     await self._session.heartbeat_now()
                 return await self._requests.answer(self._name)
         except TimeoutError:
-            text = f"no answer to {self._name} within {self._timeout_s} s"
+            text = f"no reply to {self._name} within {self._timeout_s} s"
             raise RequestTimeoutError(text) from None
         finally:
             self._requests.close(self._name)
 
     async def _be_known(self, guess_queues: int) -> None:
-        """Sees to it that the brokers of the topic know where to push answers to."""
+        """Register with the topic's leaders, so that they can push the reply to this client."""
         route = await self._session.route(self._message.topic, guess_queues=guess_queues)
         deadline = asyncio.get_running_loop().time() + self._timeout_s
         for name in sorted({queue.broker_name for queue in route.publish_queues}):
@@ -126,7 +128,7 @@ async def send_reply(
     properties: dict[str, str],
     now_ms: int,
 ) -> None:
-    """Sends the answer to a request; see `AsyncProducer.reply`."""
+    """Send the reply to a request. See `AsyncProducer.reply`."""
     queue = MessageQueue(reply_topic(request), request.broker_name, 0)
     header = reply_header(request, group, queue, properties, now_ms)
     await session.route(queue.topic)

@@ -1,29 +1,25 @@
-"""Makes the attempts for one batch until it is stored, refused for good, or out of time.
+"""Sending of one batch, with retries until it is stored, permanently rejected or timed out.
 
-A batch carries its producer's id and the number of its first message in that queue, the same with
-every attempt: so a broker that has stored it knows the next attempt for a repetition. That holds
-for the same messages in the same queue only. So once an attempt had an unknown outcome, a batch
-stays together and where it is, until it is acknowledged or the time of its last message is over.
+Idempotence. Every attempt carries the same producer id and the sequence number of the batch's first
+message, so the broker can deduplicate retries. This works only for the same messages in the same
+queue. After an attempt with an unknown outcome, the batch is therefore neither split nor moved
+until it is acknowledged or its last message times out.
 
-A batch's first attempt, made without a task: most are answered, and well, within milliseconds.
+Fast path. Most first attempts succeed within milliseconds, so they run without a task. The callback
+runs in the loop iteration that reads the response. A task takes over only if the attempt fails or
+is slow.
 
-Whoever made it is called back in the same turn of the loop as the answer is read. Only what does
-not end so is worth a task, which then goes on with the attempt as it is: ended, or under way.
+Pacing. Responses that arrive together are processed a few loop iterations apart. The callers woken
+by the first response send again, and the brokers work on that request while the next callers run.
+Without pacing, all requests would be sent together, and client, leader and followers would work one
+after another instead of in parallel.
 
-Answers that came together are handed out one after the other.
+Isolation. A broker group with a slow disk or packet loss still responds, but would delay part of
+all traffic. Messages that any queue may take avoid it for a while. Broker groups without a leader
+are avoided separately, and only until a leader is found.
 
-Whoever is woken by the first of them sends again; that leaves, and the brokers work on it, before
-those are woken that wait for the second. Handed out together, answers would wake all callers first,
-whose next messages would then leave together: client, leader and followers would work in turns.
-
-Broker groups to leave alone for a while because they were slow. Pure.
-
-Only for messages that any queue may take: a group whose disk crawls, or whose network loses
-packets, still answers, and would hold up a share of everything. A group without a leader is
-avoided anyway, and used again as soon as one is found; that is not the matter of this.
-
-Source: the idea of RocketMQ's LatencyFaultTolerance. Its waits are in minutes, because a client
-there learns only by trying; ours are shorter.
+Source: isolation follows RocketMQ's LatencyFaultTolerance. RocketMQ waits for minutes, because its
+clients learn only by trying; the waits here are shorter.
 """
 
 from __future__ import annotations
@@ -75,7 +71,7 @@ Request = tuple[RequestCode, dict[str, object], bytes]
 
 
 class Attempt:
-    """A request of a batch, under way or ended. `on_end` is called once, unless it is awaited."""
+    """One send request, in flight or completed. It calls `on_end` once, unless `wait` is used."""
 
     __slots__ = (
         "_asked",
@@ -111,11 +107,11 @@ class Attempt:
         self._error: DLedgerError | None = None
 
     def sent(self, asked: Asked) -> None:
-        """Notes that it is under way."""
+        """Record the handle of the request in flight."""
         self._asked = asked
 
     def end(self, response: Command | None, error: DLedgerError | None) -> None:
-        """Takes the answer, or the error."""
+        """Complete the attempt with a response or an error."""
         self._response, self._error = response, error
         if self._waiter is None:
             self._on_end(self, response)
@@ -123,7 +119,7 @@ class Attempt:
             self._tell(self._waiter)
 
     def wait(self) -> asyncio.Future[Command]:
-        """Returns what will hold the answer or the error. Cancelling it gives the attempt up."""
+        """Return a future for the response. Cancelling the future abandons the attempt."""
         waiter = self._waiter = asyncio.get_running_loop().create_future()
         if self._response is not None or self._error is not None:
             self._tell(waiter)
@@ -141,23 +137,23 @@ class Attempt:
 
     def _given_up(self, _waiter: asyncio.Future[Command]) -> None:
         if self._asked is not None:
-            self._asked.cancel()  # does nothing if it has ended
+            self._asked.cancel()  # no effect if the request has completed
 
 
-# Turns of the loop from an answer to the next request: callers are woken and send; what they sent
-# is gathered into batches; the requests of these are written.
+# Loop iterations from a response to the next request: callers wake and send, their messages are
+# batched, and the requests are written.
 LOOP_TURNS = 4
 
 
 class Turns:
-    """Calls one function at once, and the next one some turns of the loop later, in order."""
+    """Scheduler that runs callbacks in order, `PACING_ITERATIONS` loop iterations apart."""
 
     def __init__(self) -> None:
-        self._left = 0  # turns of the loop until the next call
+        self._left = 0  # loop iterations until the next call
         self._waiting: deque[Callable[[], None]] = deque()
 
     def call(self, function: Callable[[], None]) -> None:
-        """Calls a function, which must not raise: now, or when it is its turn."""
+        """Run a callback now, or queue it behind earlier callbacks. It must not raise."""
         if self._left:
             self._waiting.append(function)
             return
@@ -174,13 +170,13 @@ class Turns:
             asyncio.get_running_loop().call_soon(self._pass_on)
 
 
-# Seconds an answer took, at least -> seconds the group is left alone from then on.
+# Pairs of minimum response latency and isolation period, in seconds.
 _WAITS_S = ((15.0, 30.0), (3.0, 10.0), (2.0, 6.0), (1.0, 5.0), (0.55, 2.0))
-NO_ANSWER_S = 3.0  # what counts as the time of an answer that did not come
+NO_ANSWER_S = 3.0  # the latency assumed for a missing response
 
 
 class Isolation:
-    """What one producer found out about groups. Knows no clock: the time is an argument."""
+    """The slow broker groups that one producer avoids. The caller supplies the time."""
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}
@@ -189,9 +185,9 @@ class Isolation:
         return f"<Isolation {sorted(self._until)}>"
 
     def note(self, broker_name: str, took_s: float, now_s: float) -> None:
-        """Takes note of how long a group's leader took to answer.
+        """Record the latency of a response from a broker group's leader.
 
-        A quick answer ends the isolation: the group was asked because of a key, say, and is well.
+        A fast response, for example to a message with a shard key, ends the isolation.
         """
         wait_s = isolation_s(took_s)
         if wait_s:
@@ -200,13 +196,13 @@ class Isolation:
             self._until.pop(broker_name, None)
 
     def is_free(self, broker_name: str, now_s: float) -> bool:
-        """Whether nothing speaks against a group."""
+        """Return whether a broker group is not isolated."""
         until = self._until.get(broker_name)
         return until is None or now_s >= until
 
 
 def isolation_s(took_s: float) -> float:
-    """Returns for how long a group that took that long is left alone; 0: not at all."""
+    """Return the isolation period for a response latency, or 0 for no isolation."""
     if took_s < _WAITS_S[-1][0]:
         return 0.0
     return next(wait_s for least_s, wait_s in _WAITS_S if took_s >= least_s)
@@ -218,10 +214,10 @@ STATUS = {
     int(ResponseCode.SLAVE_NOT_AVAILABLE): SendStatus.SLAVE_NOT_AVAILABLE,
     int(ResponseCode.FLUSH_SLAVE_TIMEOUT): SendStatus.FLUSH_SLAVE_TIMEOUT,
 }
-_NOT_LEADER_HINTS_MAX = 2  # believe so many hints in a row; then ask round instead
+_NOT_LEADER_HINTS_MAX = 2  # consecutive hints to follow before probing all replicas
 _ATTEMPT_MIN_S = 0.2
-_MANY = 32  # an answer to so many messages wakes many callers
-# Gets the outcome of an attempt that succeeded; or else the attempt.
+_MANY = 32  # responses for at least this many messages are paced
+# Receives the outcome if the first attempt succeeded, otherwise the attempt itself.
 Ended = Callable[["Attempt | Outcome"], None]
 _attempts = operator.attrgetter("attempts")
 _keys = operator.attrgetter("keys")
@@ -230,12 +226,12 @@ _TIMERS = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of a batch.
+    """The result of sending a batch.
 
     Attributes:
-        sent: Messages stored.
-        done: Messages with a result or an error, in order.
-        again: Messages to be sent again from the front of where they waited.
+        sent: Number of messages stored.
+        done: The items that have a result or an error, in order.
+        again: The items to return to the front of their buffer for a retry.
     """
 
     sent: int = 0
@@ -246,7 +242,7 @@ class Outcome:
 def send_header(
     config: ProducerConfig, group: str, queue: MessageQueue, batch: list[Pending], born_ms: int
 ) -> dict[str, object]:
-    """Returns the extension fields (short names) of a send request for these messages."""
+    """Return the header fields of a send request, under their one-letter V2 names."""
     first = batch[0]
     is_batch = len(batch) > 1 or bool(first.keys)
     header: dict[str, object] = {
@@ -269,14 +265,14 @@ def send_header(
 
 
 def producer_id_of(unique_key: str) -> str:
-    """Returns the id of the producer that made this key: as unique as the key, in 64 bits."""
+    """Derive a 64-bit producer id from one of the producer's unique keys."""
     return hashlib.blake2b(unique_key.encode(), digest_size=8).hexdigest()
 
 
 class BatchSender:
-    """Sends batches for one producer; the next one to a queue only when the last has ended.
+    """Sender of one producer's batches. Callers send at most one batch per queue at a time.
 
-    Holds no state between batches but counters, and what it knows of brokers.
+    Between batches it keeps only sequence numbers, counters and observations about brokers.
     """
 
     def __init__(
@@ -291,29 +287,29 @@ class BatchSender:
         self._sequences: dict[MessageQueue, int] = {}
         self._isolation = Isolation()
         self._versions = BrokerVersions(session)
-        self._plain: set[str] = set()  # broker names that do not recognise repetitions
+        self._plain: set[str] = set()  # broker groups that do not deduplicate
         self._config = config
         self._group = group
         self._clock = clock
-        self._attempts: dict[Attempt, Ended] = {}  # without a task, the oldest first
-        self._looks = False  # whether a timer runs, one for all of them
+        self._attempts: dict[Attempt, Ended] = {}  # fast-path attempts, oldest first
+        self._looks = False  # one timer covers all fast-path attempts
         self._turns = Turns()
-        self.answer_s: dict[str, float] = {}  # how long each group's last answer took
+        self.answer_s: dict[str, float] = {}  # last response latency by broker group
         self.requests = 0
         self.retries = 0
-        self.hindrance = ""  # why the last attempt failed, until one succeeds
+        self.hindrance = ""  # the last attempt's error, cleared on success
 
     def begin(self, queue: MessageQueue, batch: list[Pending], ended: Ended) -> bool:
-        """Makes the first attempt for a batch at once, if its leader is known and connected.
+        """Start the first attempt without a task, if the leader is known and connected.
 
         Args:
-            queue: Where to.
-            batch: As `deliver`.
-            ended: Gets the outcome of success; or the attempt, for `deliver` to go on with, if it
-                has failed or was not answered for a while.
+            queue: The destination.
+            batch: As for `deliver`.
+            ended: Receives the outcome on success. If the attempt fails or is slow, receives the
+                attempt, to be continued by `deliver`.
 
         Returns:
-            Whether it did; else nothing has happened.
+            Whether the attempt was started. If not, nothing has changed.
         """
         connection = self._session.ready(queue.broker_name)
         if connection is None:
@@ -343,7 +339,7 @@ class BatchSender:
     def _attempt_ended(self, attempt: Attempt, response: Command | None) -> None:
         ended = self._attempts.pop(attempt, None)
         if ended is None:
-            return  # handed over already
+            return  # a task has taken over
         if response is None or response.code not in STATUS:
             ended(attempt)
             return
@@ -358,12 +354,12 @@ class BatchSender:
         try:
             outcome = self._succeed(attempt.queue, attempt.batch, response)
         except Exception:
-            # A bug of ours, which must not end the connection; `deliver` meets it again.
-            logger.exception("answer not taken queue=%s", attempt.queue)
+            # A bug must not close the connection. `deliver` will hit the same error.
+            logger.exception("failed to process a send response queue=%s", attempt.queue)
         ended(outcome)
 
     def _look_for_silent(self) -> None:
-        """Hands over the attempts that have waited for long."""
+        """Pass attempts older than `SILENCE_S` to their callbacks, so that tasks take over."""
         loop = asyncio.get_running_loop()
         while self._attempts:
             attempt = next(iter(self._attempts))
@@ -382,19 +378,19 @@ class BatchSender:
         may_leave: bool,
         attempt: Attempt | None = None,
     ) -> Outcome:
-        """Attempts to store a batch in one queue and gives its messages their results.
+        """Send a batch to one queue with retries, and resolve its messages' futures.
 
         Args:
-            queue: Where to.
-            batch: Messages, or user-made batches of them, in order; one that is alone, or all
-                batchable.
-            may_leave: Another broker group can take messages that are not pinned, so return them
-                instead of waiting for this group's next leader.
-            attempt: What `begin` made of it.
+            queue: The destination.
+            batch: Messages or explicit batches, in order. An item marked `alone` must be the only
+                item.
+            may_leave: Whether another broker group is available. If so, return unpinned messages to
+                the caller instead of waiting for this broker group's next leader.
+            attempt: The attempt started by `begin`, if any.
         """
         if attempt is None:
             is_batch = len(batch) > 1 or bool(batch[0].keys)
-            # Looked for in the raw bytes first: hardly any message is delayed.
+            # Check the raw bytes first, because few messages are delayed.
             may_wait = not is_batch and b"TIMER_D" in batch[0].properties
             if may_wait and await self._would_be_early(queue.broker_name, batch[0]):
                 return self._fail(batch, levels_only(queue.broker_name))
@@ -402,11 +398,11 @@ class BatchSender:
         else:
             request = attempt.request
         may_leave = may_leave and not batch[0].pinned
-        bound = False  # may be stored already: only the same again, at the same place
+        bound = False  # may be stored already, so retry only unchanged and in this queue
         error: DLedgerError = RequestTimeoutError("no attempt could be made in time")
         failures = hints = 0
         loop = asyncio.get_running_loop()
-        # An attempt that cannot be answered in time would only make a refusal unknown.
+        # An attempt without enough time would turn a definite failure into an unknown outcome.
         room_s = min(_ATTEMPT_MIN_S, self._config.send_timeout_s / 4)
         while True:
             deadline = batch[0].deadline
@@ -423,7 +419,7 @@ class BatchSender:
             except DLedgerError as exc:
                 error = exc if not failures else error
                 if loop.time() < deadline - room_s:
-                    return self._fail(batch, error)  # closed
+                    return self._fail(batch, error)  # a permanent error, such as a closed client
                 continue
             begun, attempt = attempt, None
             self.requests += begun is None
@@ -461,7 +457,7 @@ class BatchSender:
     def _make_request(
         self, queue: MessageQueue, batch: list[Pending], *, is_batch: bool
     ) -> Request:
-        """Returns code, header and body; the same for all attempts, and numbered."""
+        """Return the code, header and body for all attempts, with the next sequence number."""
         body = batch[0].body if len(batch) == 1 else encode_elements(batch)
         code = RequestCode.SEND_BATCH_MESSAGE if is_batch else RequestCode.SEND_MESSAGE_V2
         header = send_header(self._config, self._group, queue, batch, self._clock.wall_ms())
@@ -479,7 +475,7 @@ class BatchSender:
         deadline: float,
         attempt: Attempt | None,
     ) -> Command:
-        """Makes one attempt, or goes on with one; notes that the leader answers, and how soon."""
+        """Make or continue one attempt, and record the leader's response and latency."""
         session, name = self._session, queue.broker_name
         now = asyncio.get_running_loop().time()
         began = now if attempt is None else attempt.began
@@ -493,7 +489,7 @@ class BatchSender:
                         name, address, attempt.wait(), silent_s=now - began
                     )
             except TimeoutError:
-                text = f"no answer from {address} to request {request[0]} within {left:g} s"
+                text = f"no response from {address} to request {request[0]} within {left:g} s"
                 raise RequestTimeoutError(text) from None
         self._note_answer(queue, address, response, began)
         return response
@@ -507,7 +503,7 @@ class BatchSender:
         self.answer_s[queue.broker_name] = now - began
 
     def _may_be_refused_again(self, batch: list[Pending]) -> bool:
-        """Counts a refusal; whether a batch may go on to where it may be refused once more."""
+        """Count a rejection and return whether `refusals_max` allows another attempt."""
         if max(item.refusals for item in batch) >= self._config.refusals_max:
             return False
         for item in batch:
@@ -515,21 +511,21 @@ class BatchSender:
         return True
 
     def is_quick(self, broker_name: str) -> bool:
-        """Whether a broker group has a leader, and has not been slow lately."""
+        """Return whether a broker group has a known leader and is not isolated as slow."""
         if not self._session.has_leader(broker_name):
             return False
         now_s = asyncio.get_running_loop().time()
         return not self._config.isolate_slow_groups or self._isolation.is_free(broker_name, now_s)
 
     async def _would_be_early(self, broker_name: str, item: Pending) -> bool:
-        """Whether a broker would overlook a message's delay and deliver it at once."""
+        """Return whether the broker would ignore the message's delay and deliver it at once."""
         if not any(get_property(item.properties, name) is not None for name in _TIMERS):
             return False
         try:
             async with asyncio.timeout_at(item.deadline):
                 return await self._versions.is_before_5(broker_name)
         except (DLedgerError, TimeoutError):
-            return False  # nobody answers now; ours and newer ones are by far the likelier
+            return False  # version unknown: assume a broker that supports delays
 
     def _take_sequence(self, queue: MessageQueue, count: int) -> int:
         first = self._sequences.get(queue, 0)
@@ -537,20 +533,20 @@ class BatchSender:
         return first
 
     def _recognises(self, broker_name: str) -> bool:
-        """Whether a broker recognises repetitions; believed of one that was never heard of."""
+        """Return whether retries are deduplicated. Assume so until a response shows otherwise."""
         return self._config.idempotent and broker_name not in self._plain
 
     async def _prepare_retry(
         self, queue: MessageQueue, step: Step, address: str, first: Pending, deadline: float
     ) -> bool:
-        """Waits or asks as the step needs; returns whether another group is a better place now.
+        """Back off or refresh as `step` requires. Return whether to prefer another broker group.
 
         Args:
-            queue: Where the attempt was made.
-            step: What to do after it.
-            address: Who was asked.
-            first: Of the batch; its attempts count, wherever they were made.
-            deadline: Of the batch.
+            queue: The destination of the failed attempt.
+            step: The next step according to the retry policy.
+            address: The replica that was tried.
+            first: The batch's first item, whose attempts in all queues determine the backoff.
+            deadline: The batch's deadline.
         """
         if step is Step.FIND_LEADER:
             name = queue.broker_name
@@ -561,7 +557,7 @@ class BatchSender:
                 if first.attempts > AT_ONCE_MAX:
                     await self._pause(first.attempts, deadline)
                 return leader is None
-            # It leads but takes nothing: its disk is full, say.
+            # The leader accepts no writes, for example because its disk is full.
             self._isolation.note(name, NO_ANSWER_S, asyncio.get_running_loop().time())
         elif step is Step.ELSEWHERE:
             self._session.refresh_soon(queue.topic)
@@ -575,7 +571,7 @@ class BatchSender:
     async def _one_by_one(
         self, queue: MessageQueue, batch: list[Pending], *, may_leave: bool
     ) -> Outcome:
-        """A broker refuses a batch as a whole; so find out which message it does not like."""
+        """Send a rejected batch item by item, so that only the invalid messages fail."""
         total = Outcome()
         for index, item in enumerate(batch):
             part = await self.deliver(queue, [item], may_leave=may_leave)
@@ -602,7 +598,9 @@ class BatchSender:
             ids = ext["msgId"].split(",")
         except (KeyError, ValueError) as exc:
             self._count(batch, definite=False)
-            error = RemoteProtocolError(f"success without its fields: {exc!r}")
+            error = RemoteProtocolError(
+                f"successful send response has a missing or invalid field: {exc!r}"
+            )
             return self._fail(batch, error)
         count = total_messages(batch)
         recognised = ext.get(EXT_DEDUPLICATED)
@@ -614,14 +612,14 @@ class BatchSender:
             ids = [ids[0]] * count
         ordinary = len(batch) > 1 and not any(map(_keys, batch))
         if ordinary and not again and not any(map(_attempts, batch)):
-            # Nearly always: an ordinary batch at its first attempt. The rest is as by default.
+            # Fast path: an automatic batch on its first attempt. Other fields keep their defaults.
             places = range(offset, offset + count)
             for item, name, place in zip(batch, ids, places, strict=True):
                 future = item.future
                 if not future.done():
                     future.set_result(SendResult(item.key, name, stored, place, status))
                 elif not future.cancelled():
-                    count -= 1  # somebody else has given it a result
+                    count -= 1  # the future was already resolved
             return Outcome(sent=count, done=batch)
         at = 0
         for item in batch:
@@ -655,18 +653,18 @@ class BatchSender:
             if not item.future.done():
                 item.future.set_result(result)
             elif not item.future.cancelled():
-                count -= len(item.keys) or 1  # its time was over; it counts as failed
+                count -= len(item.keys) or 1  # already timed out and counted as failed
         return Outcome(sent=count, done=batch)
 
     def _fail(self, batch: list[Pending], error: DLedgerError) -> Outcome:
-        self.hindrance = ""  # whoever sent it hears the reason
+        self.hindrance = ""  # the futures now carry the error
         for item in batch:
             if not item.future.done():
                 item.future.set_exception(final_error(item, error))
         return Outcome(done=batch)
 
     def _expire(self, batch: list[Pending], error: DLedgerError, now: float) -> Outcome:
-        """Ends the messages whose time is over; younger ones go on from the front."""
+        """Fail the messages that have timed out, and return the others for a retry."""
         expired = [item for item in batch if item.deadline <= now]
         outcome = self._fail(expired, error)
         outcome.again = [item for item in batch if item.deadline > now]
@@ -674,14 +672,14 @@ class BatchSender:
 
 
 def levels_only(broker_name: str) -> MessageRejectedError:
-    """Returns why a message with a delay of its own is not sent to a broker of before 5.0."""
+    """Return the error for a timed message to Apache RocketMQ before 5.0."""
     return MessageRejectedError(
-        f"{broker_name} knows delays by level only: set the property DELAY to 1..18"
+        f"{broker_name} supports delays by level only: set the property DELAY to 1..18"
     )
 
 
 def final_error(item: Pending, error: DLedgerError) -> DLedgerError:
-    """Returns what the caller of one message gets when its last attempt ended with `error`."""
+    """Return the exception for a message whose last attempt failed with `error`."""
     if item.attempts == 0 and error.definite:
         return error
     refused = judge(error).step in (Step.GIVE_UP, Step.ELSEWHERE)

@@ -1,9 +1,9 @@
-"""Sends messages that become visible only if a local transaction succeeds.
+"""Transactional messages, which become visible only if a local transaction commits.
 
-How it goes: the message is stored as a *half message*, which no consumer sees; then the local
-transaction runs; then its state is told to the broker, which makes the message visible or forgets
-it. If the broker is not told, because the producer died, say, or did not know, it asks a live
-producer of the group, whose *checker* must find out.
+The producer stores a *half message*, which consumers do not see, and runs the local transaction. It
+then reports the outcome, and the broker publishes or discards the message. If no outcome arrives,
+for example because the producer died, the broker sends a check to a live producer of the same
+group. That producer's *checker* determines the outcome.
 """
 
 from __future__ import annotations
@@ -49,7 +49,11 @@ _CLOSE_CHECKS_S = 3.0
 
 
 class TransactionState(Enum):
-    """What is known of a local transaction."""
+    """Outcome of a local transaction.
+
+    `COMMIT` publishes the message and `ROLLBACK` discards it. With `UNKNOWN`, the broker checks
+    again later.
+    """
 
     COMMIT = int(MessageFlag.TRANSACTION_COMMIT)
     ROLLBACK = int(MessageFlag.TRANSACTION_ROLLBACK)
@@ -57,12 +61,13 @@ class TransactionState(Enum):
 
 
 class TransactionResult(msgspec.Struct, frozen=True):
-    """What became of a message sent in a transaction.
+    """Result of a transactional send.
 
     Attributes:
-        half: Where the half message was stored; `half.message_id` is the real message's id as well.
-        state: What the local transaction came to.
-        is_ended: The broker has confirmed the end. Without that, and for `UNKNOWN`, it asks later.
+        half: The send result of the half message. The published message has the same `message_id`.
+        state: The outcome of the local transaction.
+        is_ended: Whether the broker confirmed the commit or rollback. If not, as is always the case
+            for `UNKNOWN`, the broker sends a check later.
     """
 
     half: SendResult
@@ -77,13 +82,13 @@ AsyncChecker = Callable[[ReceivedMessage], TransactionState | Awaitable[Transact
 
 
 class AsyncTransactionProducer(AsyncLifetime):
-    """Sends messages in transactions from an asyncio program.
+    """Asyncio client that sends transactional messages.
 
-    Use as `async with AsyncTransactionProducer("group", checker=...) as producer`, or call `start`
-    and `close`. Several processes may share a group; each must be able to check what another began.
+    Use `async with AsyncTransactionProducer("group", checker=...) as producer`, or call `start` and
+    `close`. Call its methods on the event loop that ran `start`.
 
-    Concurrency:
-        Methods belong to the loop that `start` ran on.
+    Several processes may share a producer group. Each must be able to check the transactions of the
+    others.
     """
 
     def __init__(
@@ -100,19 +105,19 @@ class AsyncTransactionProducer(AsyncLifetime):
         clock: Clock | None = None,
         unique_keys: UniqueKeyGenerator | None = None,
     ) -> None:
-        """Checks the arguments; connects to nothing.
+        """Validate the arguments without connecting.
 
         Args:
-            group: Producer group, by which brokers find somebody to ask.
-            checker: Says what became of the local transaction of a half message, which comes under
-                its real topic. May be asked several times, for transactions of other processes, and
-                while the local transaction still runs: then the answer is `UNKNOWN`. An exception
-                counts as `UNKNOWN`.
-            nameserver, tls, access_key, secret_key, hooks, config, clock, unique_keys: As
+            group: The producer group. Brokers send checks to any of its members.
+            checker: Receives a half message, under its real topic, and returns the state of its
+                local transaction. It may be called repeatedly, and for transactions of other
+                processes. While the transaction is still running, it must return `UNKNOWN`. An
+                exception counts as `UNKNOWN`.
+            nameserver, tls, access_key, secret_key, hooks, config, clock, unique_keys: As for
                 `AsyncProducer`.
 
         Raises:
-            ConfigError, InvalidParameterError: An argument is wrong.
+            ConfigError, InvalidParameterError: An argument is invalid.
         """
         self._checker = checker
         self._producer = AsyncProducer(
@@ -141,15 +146,15 @@ class AsyncTransactionProducer(AsyncLifetime):
 
     @property
     def producer(self) -> AsyncProducer:
-        """The producer below, for messages without a transaction."""
+        """The underlying producer, for sending messages outside a transaction."""
         return self._producer
 
     async def start(self) -> None:
-        """Makes the producer ready, also to be asked."""
+        """Start the producer, which then also responds to the brokers' checks."""
         await self._producer.start()
 
     async def close(self) -> None:
-        """Waits for sends under way and, for a moment, for checks under way; then disconnects."""
+        """Wait briefly for running checks, then for sends in flight, and disconnect."""
         self._session.request_handlers.pop(RequestCode.CHECK_TRANSACTION_STATE, None)
         if self._checks:
             await asyncio.wait(self._checks, timeout=_CLOSE_CHECKS_S)
@@ -167,23 +172,24 @@ class AsyncTransactionProducer(AsyncLifetime):
         shard_key: str | None = None,
         immunity_s: int | None = None,
     ) -> TransactionResult:
-        """Sends a message that becomes visible if a local transaction succeeds.
+        """Send a message that becomes visible only if a local transaction commits.
 
         Args:
-            message: What to send; without a delay.
-            local: The local transaction; called once the half message is committed. Its state
-                decides; an exception counts as `UNKNOWN` and is raised after the broker keeps the
-                message for a check.
-            queue, shard_key: As `AsyncProducer.send`.
-            immunity_s: The broker asks nobody before the half message is this old, and refuses a
-                later end that is no answer; by default its own setting and no such refusal.
+            message: The message to send. It must not be delayed.
+            local: Runs the local transaction and returns its state. It is called with the message
+                and the send result once the half message is stored. If it raises, the exception
+                propagates and the broker sends a check later, as for `UNKNOWN`.
+            queue, shard_key: As for `AsyncProducer.send`.
+            immunity_s: Age of the half message before which the broker sends no check. After that
+                age, the broker accepts an outcome only in response to a check. By default the
+                broker uses its own setting and accepts late outcomes.
 
         Raises:
-            As `AsyncProducer.send`: the half message was not stored (or, if not definite, may be,
-            and will be checked); `local` was not called.
+            DLedgerError: As for `AsyncProducer.send`; `local` was not called. Unless the error is
+                `definite`, the half message may have been stored and will be checked.
 
         Durability:
-            With `is_ended`, the end is committed by a majority.
+            If `is_ended` is true, a majority has committed the outcome.
         """
         half = await self.prepare(message, queue=queue, shard_key=shard_key, immunity_s=immunity_s)
         if half.status is not SendStatus.SEND_OK:
@@ -198,17 +204,21 @@ class AsyncTransactionProducer(AsyncLifetime):
         shard_key: str | None = None,
         immunity_s: int | None = None,
     ) -> SendResult:
-        """Stores the half message only; `finish` is still to be called. See `send`."""
+        """Store only the half message. Call `finish` afterwards. See `send` for the arguments."""
         if immunity_s is not None and immunity_s < 0:
             raise InvalidParameterError("immunity_s must not be negative")
-        refuse_delay(message)  # brokers of Apache RocketMQ lose it
+        refuse_delay(message)  # Apache RocketMQ would drop the delay
         extra = {Property.TRANSACTION_PREPARED: "true", Property.PRODUCER_GROUP: self.group}
         if immunity_s is not None:
             extra[Property.CHECK_IMMUNITY_SECONDS] = str(immunity_s)
         return await self._producer.send_half(message, extra, queue=queue, shard_key=shard_key)
 
     async def finish(self, half: SendResult, state: TransactionState) -> TransactionResult:
-        """Tells the broker what became of a local transaction; repeating it is harmless."""
+        """Report the outcome of a local transaction to the broker. This is idempotent.
+
+        If the broker does not confirm the outcome, the result has `is_ended=False` and the broker
+        sends a check later.
+        """
         state = one_of(TransactionState, state, "state")
         if state is TransactionState.UNKNOWN:
             return TransactionResult(half, state, is_ended=False)
@@ -235,8 +245,8 @@ class AsyncTransactionProducer(AsyncLifetime):
 
     def _asked(self, connection: ClientConnection, command: Command) -> None:
         if len(self._checks) >= CHECKS_AT_ONCE_MAX:
-            logger.warning("check left for later: %d are under way", len(self._checks))
-            return  # the broker asks again
+            logger.warning("transaction check deferred: %d are in flight", len(self._checks))
+            return  # the broker repeats the check
         task = start_task(self._check(connection, command))
         self._checks.add(task)
         task.add_done_callback(self._checks.discard)
@@ -277,10 +287,12 @@ class AsyncTransactionProducer(AsyncLifetime):
                 if response.code != ResponseCode.SUCCESS:
                     raise response_error(response, connection.address)
             except DLedgerError as error:
-                logger.info("answer not taken, asked again later error=%s", error)
+                logger.info(
+                    "check result not accepted, the broker will check again error=%s", error
+                )
 
     async def queues(self, topic: str) -> list[MessageQueue]:
-        """Returns the topic's writable queues, sorted. See `AsyncProducer.queues`."""
+        """Return the topic's writable queues, sorted. See `AsyncProducer.queues`."""
         return await self._producer.queues(topic)
 
 
