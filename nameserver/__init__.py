@@ -1,1 +1,1 @@
-"""The nameserver: a pure route table and its server."""
+"""The nameserver: the route table and the server that exposes it."""

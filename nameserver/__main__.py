@@ -1,6 +1,6 @@
-"""Runs one nameserver: `python -P -m nameserver --listen HOST:PORT`.
+"""The nameserver's entry point: `python -P -m nameserver --listen HOST:PORT`.
 
-Exit codes: 0 stopped by a signal, 1 could not start, 2 wrong arguments.
+Exit codes: 0 if stopped by a signal, 1 if it cannot start, 2 for invalid arguments.
 """
 
 from __future__ import annotations
@@ -28,38 +28,53 @@ _AUDIT_BYTES = 16 * 1024 * 1024
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs a nameserver until SIGTERM or SIGINT; returns the exit code."""
+    """Run a nameserver until SIGTERM or SIGINT, and return the exit code."""
     parser = argparse.ArgumentParser(
-        prog="python -P -m nameserver", description="Tells clients where brokers are."
+        prog="python -P -m nameserver", description="Run a nameserver, which serves topic routes."
     )
     parser.add_argument("--listen", default="127.0.0.1:9876", metavar="HOST:PORT")
     parser.add_argument(
         "--expiry-seconds", type=float, default=120.0, help="remove brokers silent for this long"
     )
-    parser.add_argument("--data", type=Path, metavar="DIR", help="keep key-value configuration")
+    parser.add_argument(
+        "--data", type=Path, metavar="DIR", help=("directory for key-value configuration")
+    )
     parser.add_argument(
         "--tls",
         choices=("disabled", "permissive", "enforcing"),
-        help="plain text only, both (default), TLS only",
+        help=(
+            "disabled: plaintext only; permissive (default): plaintext and TLS; enforcing: TLS only"
+        ),
     )
-    parser.add_argument("--tls-certificate", metavar="FILE", help="PEM; with its key behind it")
-    parser.add_argument("--tls-key", metavar="FILE", help="if it is not in the same file")
-    parser.add_argument("--tls-ca", metavar="FILE", help="authorities of brokers and clients")
+    parser.add_argument(
+        "--tls-certificate",
+        metavar="FILE",
+        help=("PEM certificate, optionally followed by its key"),
+    )
+    parser.add_argument(
+        "--tls-key", metavar="FILE", help=("private key, if not in the certificate file")
+    )
+    parser.add_argument("--tls-ca", metavar="FILE", help="CA certificates for brokers and clients")
     parser.add_argument(
         "--tls-client-certificates",
         choices=("none", "optional", "required"),
-        help="whether clients have to show a certificate of these authorities",
+        help="whether clients must present a certificate signed by --tls-ca",
     )
     parser.add_argument(
-        "--credentials", metavar="FILE", help="of the cluster's own user: only he changes anything"
+        "--credentials",
+        metavar="FILE",
+        help=("credentials of the cluster's internal user, which is then required for changes"),
     )
     parser.add_argument(
         "--access",
         choices=("changes", "report", "reads"),
-        help="what takes a user: only changes (default), reads too; report: only say who lacks one",
+        help=(
+            "requests that require a user: changes (default), or also reads; report only "
+            "logs the reads that would be denied"
+        ),
     )
     parser.add_argument(
-        "--balancers", metavar="HOST,…", help="from there, a PROXY header says who connects"
+        "--balancers", metavar="HOST,…", help="load balancers that send a PROXY header"
     )
     options = parser.parse_args(arguments)
     listen = split_address(options.listen)
@@ -69,7 +84,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         log_to_standard_error(logging.INFO)
         log_to_journal()
         limit_repeated_lines()
-        # DLEDGER_NAMESERVER__TLS__CA=… and the like say the same.
+        # Environment variables such as DLEDGER_NAMESERVER__TLS__CA set the same options.
         config = load_config(
             NameserverConfig,
             env_prefix="DLEDGER_NAMESERVER",
@@ -94,7 +109,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if config.credentials is not None and config.data_directory is not None:
             log_audit(config.data_directory, _AUDIT_BYTES)
         asyncio.run(_serve(config))
-    except (ConfigError, OSError) as error:  # a directory or an address that cannot be used
+    except (ConfigError, OSError) as error:  # unusable directory or address
         sys.stderr.write(f"error: {error}\n")
         return 1
     return 0

@@ -1,15 +1,15 @@
-"""Lets requests to a nameserver pass whose sender may make them.
+"""Authentication and authorization of nameserver requests.
 
-Whoever could register a broker, or change key values, would lead all clients wherever he likes:
-with credentials only the cluster's own user may. Routes are for everybody, unless reading takes a
-user, too: then broker groups tell who theirs are (`nameserver.read_access`).
+A caller that can register a broker or change key-value entries can redirect every client. If
+credentials are configured, changes therefore require the cluster's internal user. Routes are public
+unless reads also require a user. In that mode, the broker groups send their users to the nameserver
+(`nameserver.read_access`).
 
-A user's login is looked at with each request, not when he logs in: the nameserver may only just
-have started, and hear of him from the first broker.
+Other users' logins are verified when they send requests, not when they log in, because a nameserver
+that has just started may not have received any users yet.
 
-What each request to a nameserver takes: one declaration for each, which the guard checks.
-
-docs/security.md has its table from here.
+`REQUIREMENTS` declares the permission for each request. The table in docs/security.md is generated
+from it.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ from nameserver.read_access import EVERYTHING, KnownUser, Reader, Readers
 
 
 class Right(NamedTuple):
-    """What a request takes where nameservers ask who reads.
+    """The authorization requirement of a request.
 
     Attributes:
-        text: For people.
-        need: Returns the right; None: it is enough to be a user, and the handler shows what he may
-            see.
-        is_closed: Whether it takes the cluster's own user where only changes take one.
-        servers_only: Whether it takes him in any case.
-        is_quiet: Whether it comes every few seconds: the audit log does not tell of it.
+        text: A description for the documentation and the audit log.
+        need: Returns the permission required with `access = "reads"`. If None, any user may send
+            the request, and the handler filters the response.
+        is_closed: With `access = "changes"`, the request requires the internal user.
+        servers_only: The request requires the internal user in every mode.
+        is_quiet: The request is periodic, so its successes are not audit-logged.
     """
 
     text: str
@@ -109,33 +109,32 @@ _NEEDS_OWN: Final = "it needs the cluster's own user"
 
 
 class UndecidedError(DLedgerError):
-    """A user lacks something, and may have got it just now: look again in a moment."""
+    """A provisional denial: the permission may just have been granted, so recheck shortly."""
 
     definite = True
 
 
 @dataclass(slots=True)
 class _Login:
-    """What a connection has shown, and who that is by the users of one moment."""
+    """A connection's login proof and the cached principal that it resolves to."""
 
     name: str
     nonce: str
     signature: str
-    version: int = -1  # of the readers, when `reader` was found out
+    version: int = -1  # `UserDirectory.version` when `reader` was computed
     reader: Reader = EVERYTHING
 
 
 class Guard:
-    """Knows the cluster's own user, and the others as far as brokers have told of them."""
+    """The authorizer for the internal user and for the users that brokers have sent."""
 
     def __init__(self, credentials: Credentials, clock: Clock, access: Access = "changes") -> None:
-        """Takes what is known at the start.
+        """Initialize the authorizer.
 
         Args:
-            credentials: The cluster's own user.
-            clock: For secrets that end, and for the audit log.
-            access: What takes a user: only changes; also reads; or those as well, but refusals are
-                only written down.
+            credentials: The credentials of the cluster's internal user.
+            clock: Supplies the time for secret expiry and for the audit log.
+            access: The access mode. See `NameserverConfig.access`.
         """
         self._own = credentials
         self._clock = clock
@@ -147,19 +146,19 @@ class Guard:
     # --- users ----------------------------------------------------------------------------------
 
     def registered(self, group: str, *, has_users: bool | None, leads: bool) -> bool | None:
-        """Takes note of a registration; returns whether the group's users are known, if wanted."""
+        """Record a registration. Return whether the group's users are known, or None if unused."""
         if self._access == "changes":
             return None
         return self._readers.registered(group, has_users=has_users, leads=leads)
 
     def put_users(self, group: str, body: bytes | memoryview, *, leads: bool) -> None:
-        """Takes the users that a replica tells of.
+        """Decrypt and store the users from a PUT_USERS request.
 
         Raises:
-            MalformedBodyError: It tells of none.
-            ConfigError: Their secrets were sealed by another key than this nameserver's.
+            MalformedBodyError: The body is not a user list.
+            ConfigError: The secrets were encrypted with a different key than this nameserver's.
         """
-        from dledger.access.secret_encryption import unseal  # its library is large, and few need it
+        from dledger.access.secret_encryption import unseal  # lazy: loads a large library
 
         def opened(user: SharedUser) -> KnownUser:
             held = [
@@ -172,16 +171,16 @@ class Guard:
         self._readers.put(group, users, leads=leads)
 
     def keep_only(self, groups: Collection[str]) -> None:
-        """Forgets the users of groups that are gone."""
+        """Remove the users of all broker groups that are not in `groups`."""
         self._readers.keep_only(groups)
 
-    # --- who ------------------------------------------------------------------------------------
+    # --- authentication -------------------------------------------------------------------------
 
     def log_in(self, connection: Connection, command: Command) -> Mapping[str, object]:
-        """AUTHENTICATE: makes up a number, or takes the answer to it; returns the answer's fields.
+        """Handle AUTHENTICATE: issue a nonce or accept its signature. Return the response fields.
 
         Raises:
-            PermissionDeniedError: Somebody says to be the cluster's own user, and is not.
+            PermissionDeniedError: A login as the internal user has an invalid signature.
         """
         fields, context = command.ext, connection.context
         name, signature = fields.get(ACCESS_KEY, ""), fields.get(SIGNATURE, "")
@@ -209,7 +208,7 @@ class Guard:
         )
 
     def _reader(self, connection: Connection, command: Command) -> Reader:
-        """Returns who asks; what a login has shown is kept until users change."""
+        """Return a request's principal. A login is cached until users change or it expires."""
         context, fields = connection.context, command.ext
         now_ms, readers = self._clock.wall_ms(), self._readers
         name, source = fields.get(ACCESS_KEY, ""), connection.peer_host
@@ -233,15 +232,15 @@ class Guard:
             login.version = readers.version
         return held
 
-    # --- what -----------------------------------------------------------------------------------
+    # --- authorization --------------------------------------------------------------------------
 
     def check(self, connection: Connection, command: Command) -> Reader:
-        """Returns who asks, if his request may pass.
+        """Authorize a request and return its principal.
 
         Raises:
-            PermissionDeniedError: It may not.
-            FlowControlError: That is not known yet.
-            UndecidedError: It may not by what was known a moment ago.
+            PermissionDeniedError: The request is denied.
+            FlowControlError: The brokers have not sent their users yet.
+            UndecidedError: The request is provisionally denied and should be checked again.
         """
         right = RIGHTS[command.code]
         if right is ANYBODY:
@@ -267,21 +266,21 @@ class Guard:
     def require(
         self, connection: Connection, command: Command, reader: Reader, *, allowed: bool, right: str
     ) -> None:
-        """Returns if a handler may show something; where refusals are only reported, always.
+        """Enforce a handler's own permission check. In `report` mode, only log a denial.
 
         Raises:
-            PermissionDeniedError: It may not.
+            PermissionDeniedError: `allowed` is false.
         """
         if not allowed:
             self._refuse_reader(reader, connection, command, right)
 
     def shown_to(self, reader: Reader) -> Reader:
-        """Returns by whose rights lists are cut: nobody's where refusals are only reported."""
+        """Return the principal to filter lists by: unrestricted unless the mode is `reads`."""
         return reader if self._access == "reads" else EVERYTHING
 
     @contextmanager
     def deciding(self) -> Iterator[None]:
-        """Refuses for good what was undecided, while the block runs."""
+        """Make denials in the block final instead of raising `UndecidedError`."""
         self._is_deciding = True
         try:
             yield

@@ -1,9 +1,7 @@
-"""Answers the requests of brokers, clients and admin tools from the route table.
+"""The nameserver's request handlers, for brokers, clients and admin tools.
 
-Runs on the server's event loop; nothing here waits, except that a changed key-value table is
-written to its file before the answer leaves.
-
-From the records of the wire to those of the route table, and back. Pure.
+The handlers translate between wire formats and the route table. They run on the event loop and
+block only to write a changed key-value table to disk before responding.
 """
 
 from __future__ import annotations
@@ -40,14 +38,14 @@ NAME_LENGTH_MAX = 255
 
 
 class BodyChecksumError(DLedgerError):
-    """A registration's body is not what was sent. Nothing was registered."""
+    """A registration's body does not match its checksum, and was rejected."""
 
     definite = True
     response_code = ResponseCode.SYSTEM_ERROR
 
 
 def check_name(field: str, name: str) -> None:
-    """Raises InvalidParameterError if nothing can have this name."""
+    """Raise `InvalidParameterError` if `name` is empty, too long or not printable."""
     if not name or len(name) > NAME_LENGTH_MAX or not name.isprintable():
         raise InvalidParameterError(
             f"{field} must have 1 to {NAME_LENGTH_MAX} printable characters"
@@ -55,13 +53,13 @@ def check_name(field: str, name: str) -> None:
 
 
 def check_address(address: str) -> None:
-    """Raises InvalidParameterError if no broker can be reached there."""
+    """Raise `InvalidParameterError` unless `address` is a valid host:port."""
     if not address_is_valid(address):
         raise InvalidParameterError(f"brokerAddr must be host:port, not {address[:80]!r}")
 
 
 def to_version(version: bodies.DataVersion) -> DataVersion:
-    """Returns a version of topics as the route table has it."""
+    """Convert a data version from the wire format to the route table's type."""
     return DataVersion(
         state_version=version.state_version,
         timestamp_ms=version.timestamp_ms,
@@ -70,14 +68,14 @@ def to_version(version: bodies.DataVersion) -> DataVersion:
 
 
 def broker_data(group: GroupRoute) -> bodies.BrokerData:
-    """Returns a broker group as clients get it."""
+    """Convert a broker group to the wire format."""
     return bodies.BrokerData(
         cluster=group.cluster, broker_name=group.broker_name, addresses=dict(group.addresses)
     )
 
 
 def topic_configs(topic: str, queues: Sequence[bodies.QueueData]) -> dict[str, TopicConfig]:
-    """Returns what a route says of a topic, by broker name."""
+    """Convert a route's queue data to topic settings, indexed by broker name."""
     return {
         queue.broker_name: TopicConfig(
             name=topic,
@@ -90,13 +88,13 @@ def topic_configs(topic: str, queues: Sequence[bodies.QueueData]) -> dict[str, T
     }
 
 
-# In this time a nameserver hears of a user who was made or given a right just now.
+# Time for a new user or permission to reach the nameserver. A denial is rechecked after it.
 HEARD_S = 0.2
 _CRC_MASK = 0x7FFF_FFFF
 
 
 class NameserverProcessor:
-    """Dispatches requests by code; owns the route table and the key-value table."""
+    """The request dispatcher, which owns the route table and the key-value table."""
 
     def __init__(
         self,
@@ -107,14 +105,14 @@ class NameserverProcessor:
         settings: Mapping[str, str] | None = None,
         guard: Guard | None = None,
     ) -> None:
-        """Takes its parts.
+        """Load the key-value table and register the handlers.
 
         Args:
-            routes: The table, normally empty.
-            clock: Monotonic time for expiry.
-            key_values: Where the key-value table is kept; `None` keeps it in memory only.
-            settings: What GET_NAMESERVER_CONFIG shows.
-            guard: Says who may change anything; `None`: everybody.
+            routes: The route table, normally empty.
+            clock: Supplies monotonic time for expiry.
+            key_values: The key-value file, or `None` to keep the table in memory only.
+            settings: The settings that GET_NAMESERVER_CONFIG returns.
+            guard: The authorizer, or `None` to allow all requests.
         """
         self._routes = routes
         self._clock = clock
@@ -147,10 +145,10 @@ class NameserverProcessor:
             RequestCode.UPDATE_NAMESERVER_CONFIG: self._update_settings,
         }
 
-    # --- shell ----------------------------------------------------------------------------------
+    # --- server interface -----------------------------------------------------------------------
 
     def handle(self, connection: Connection, command: Command) -> None:
-        """Answers one request; a user who lacks something, a moment later."""
+        """Handle a request. If a named user is denied, recheck once after a short delay."""
         try:
             self._answer(connection, command)
         except UndecidedError:
@@ -183,15 +181,15 @@ class NameserverProcessor:
         connection.reply(command, ResponseCode.SUCCESS, ext=ext, body=body)
 
     def connection_lost(self, connection: Connection) -> None:
-        """Removes at once what was registered on a connection that is gone."""
+        """Remove the replicas that were registered on a closed connection."""
         self._removed(self._routes.connection_lost(connection.id), "connection lost")
 
     def expire(self) -> None:
-        """Removes replicas that have been silent for too long; to be called every few seconds."""
+        """Remove the replicas whose registration has expired. Call every few seconds."""
         self._removed(self._routes.expire(self._now_ms()), "silent for too long")
 
     def _log_in(self, connection: Connection, command: Command) -> Reply:
-        """Makes a connection its user's; where nobody is asked, the answer is empty."""
+        """Handle AUTHENTICATE. Without an authorizer, return an empty response."""
         return (None if self._guard is None else self._guard.log_in(connection, command)), b""
 
     # --- brokers --------------------------------------------------------------------------------
@@ -292,7 +290,7 @@ class NameserverProcessor:
     def _put_users(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.PutUsersHeader)
         group = self._routes.group(header.broker_name)
-        # Users that come late, on a connection that was given up, would undo later changes.
+        # A delayed user list from an abandoned connection would undo newer changes.
         if group is None or not self._routes.is_heard_on(
             header.broker_name, header.broker_address, connection.id
         ):
@@ -338,10 +336,11 @@ class NameserverProcessor:
     def _seen(
         self, connection: Connection, command: Command, topic: str, groups: Sequence[GroupRoute]
     ) -> Sequence[GroupRoute]:
-        """Returns the groups in which whoever asks sees a topic.
+        """Return the broker groups in which the request's principal may see a topic.
 
         Raises:
-            PermissionDeniedError: He has no right to it, whether or not there is such a topic.
+            PermissionDeniedError: The principal has no permission on the topic. The error does not
+                reveal whether the topic exists.
         """
         guard, reader = self._guard, reader_of(command)
         if guard is None:
@@ -350,14 +349,14 @@ class NameserverProcessor:
         if seen:
             return seen
         if reader.is_early and reader.name:
-            return ()  # as before its group has registered
+            return ()  # respond as if the broker group had not registered yet
         right = f"a right to Topic:{topic}"
         guard.require(connection, command, reader, allowed=reader.has_right(topic), right=right)
         reader = guard.shown_to(reader)
         return [group for group in groups if reader.sees(group.broker_name, group.cluster, topic)]
 
     def _cluster_info(self, connection: Connection, command: Command) -> Reply:
-        # RocketMQ's tools look for the addresses given here in the routes of topics.
+        # RocketMQ's tools match these addresses against the addresses in topic routes.
         groups = self._routes.groups(own_addresses=command.language == LANGUAGE)
         return None, bodies.encode_cluster_info(
             bodies.ClusterInfo(
@@ -400,7 +399,7 @@ class NameserverProcessor:
     def _delete_topic(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.DeleteTopicInNameserverHeader)
         self._routes.delete_topic(header.topic, header.cluster_name or None)
-        # Or the next topic of this name would send its keys where this one had its queues.
+        # Otherwise a new topic with this name would route its keys by the old queue list.
         is_gone = header.topic not in self._routes.topics()
         if is_gone:
             self._key_values.forget_order(header.topic)

@@ -1,4 +1,4 @@
-"""The requests about key values, and what else the nameserver keeps among them."""
+"""Handlers for key-value requests, and the nameserver's own entries in the key-value table."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from nameserver.read_access import SEE_ALL, reader_of
 
 logger = logging.getLogger(__name__)
 
-# What a handler answers with success: extension fields and body.
+# A handler's successful response: extension fields and body.
 Reply = tuple[Mapping[str, object] | None, bytes]
 DONE: Final[Reply] = (None, b"")
-# Which broker groups there are, every user may know.
+# Any user may read the names of the broker groups.
 _FOR_ALL_USERS: Final = frozenset({BROKER_GROUPS_NAMESPACE, WRITE_WIPED_NAMESPACE})
 
 
 class KeptKeyValues:
-    """The table of key values and its file."""
+    """The key-value table with its request handlers and its persistence."""
 
     def __init__(self, file: KeyValueFile | None, guard: Guard | None) -> None:
-        """Reads the file; without one the table is kept in memory only.
+        """Load the table from `file`. If `file` is None, keep the table in memory only.
 
         Raises:
-            ConfigError: The file cannot be used.
+            ConfigError: The file is unreadable or malformed.
         """
         self._file = file
         self._table = file.load() if file else KeyValueTable()
@@ -43,14 +43,14 @@ class KeptKeyValues:
     # --- requests -------------------------------------------------------------------------------
 
     def put(self, connection: Connection, command: Command) -> Reply:
-        """PUT_KV_CONFIG."""
+        """Handle PUT_KV_CONFIG."""
         header = command.header(headers.PutKvConfigHeader)
         self._table.put(header.namespace, header.key, header.value)
         self._save()
         return DONE
 
     def get(self, connection: Connection, command: Command) -> Reply:
-        """GET_KV_CONFIG."""
+        """Handle GET_KV_CONFIG."""
         header = command.header(headers.GetKvConfigHeader)
         if header.namespace == ORDER_TOPIC_NAMESPACE:
             reader = reader_of(command)
@@ -62,14 +62,14 @@ class KeptKeyValues:
         return to_ext(headers.GetKvConfigResponse(value=value)), b""
 
     def delete(self, connection: Connection, command: Command) -> Reply:
-        """DELETE_KV_CONFIG."""
+        """Handle DELETE_KV_CONFIG."""
         header = command.header(headers.DeleteKvConfigHeader)
         if self._table.delete(header.namespace, header.key):
             self._save()
         return DONE
 
     def listed(self, connection: Connection, command: Command) -> Reply:
-        """GET_KVLIST_BY_NAMESPACE."""
+        """Handle GET_KVLIST_BY_NAMESPACE."""
         namespace = command.header(headers.GetKvListHeader).namespace
         if namespace != ORDER_TOPIC_NAMESPACE:
             self._require_namespace(connection, command, namespace)
@@ -87,7 +87,7 @@ class KeptKeyValues:
     def _require_namespace(self, connection: Connection, command: Command, name: str) -> None:
         reader = reader_of(command)
         allowed = name in _FOR_ALL_USERS or not reader.closed or reader.may(SEE_ALL)
-        allowed = allowed and not reader.is_early  # the table outlives what brokers have told
+        allowed = allowed and not reader.is_early  # the table survives restarts; user lists do not
         self._require(connection, command, str(SEE_ALL), allowed)
 
     def _require(self, connection: Connection, command: Command, right: str, allowed: bool) -> None:
@@ -95,29 +95,29 @@ class KeptKeyValues:
             reader = reader_of(command)
             self._guard.require(connection, command, reader, allowed=allowed, right=right)
 
-    # --- what the nameserver itself keeps -------------------------------------------------------
+    # --- the nameserver's own entries -----------------------------------------------------------
 
     @property
     def write_wiped(self) -> Mapping[str, str]:
-        """The broker groups whose write permission was wiped."""
+        """The broker groups whose write permission is wiped."""
         return self._table.tables().get(WRITE_WIPED_NAMESPACE, {})
 
     def order_topics(self) -> bytes:
-        """Returns the orders of all topics, as brokers get them; nothing if there are none."""
+        """Encode all ordered topics' queue lists for brokers. Return b"" if there are none."""
         table = self._table.tables().get(ORDER_TOPIC_NAMESPACE)
         return bodies.encode_kv_table(table) if table else b""
 
     def order_of(self, topic: str) -> str:
-        """Returns the order of a topic's queues, empty if it has none."""
+        """Return an ordered topic's queue list, or "" if the topic has none."""
         return self._table.find(ORDER_TOPIC_NAMESPACE, topic) or ""
 
     def forget_order(self, topic: str) -> None:
-        """Removes the order of a topic that is gone."""
+        """Delete the queue list of a deleted ordered topic."""
         if self._table.delete(ORDER_TOPIC_NAMESPACE, topic):
             self._save()
 
     def keep_wiped(self, broker_name: str, is_wiped: bool) -> None:
-        """Writes down whether a group's write permission is wiped, so that a restart knows."""
+        """Persist whether a broker group's write permission is wiped."""
         if is_wiped:
             self._table.put(WRITE_WIPED_NAMESPACE, broker_name, "true")
         elif not self._table.delete(WRITE_WIPED_NAMESPACE, broker_name):
@@ -125,9 +125,9 @@ class KeptKeyValues:
         self._save()
 
     def remember_group(self, broker_name: str, cluster: str) -> None:
-        """Writes down that there is such a broker group, for who asks while it is down.
+        """Persist a broker group's name, so that tools can find it while the group is down.
 
-        A registration is worth more than this: it does not fail because of it.
+        A failure is only logged, because it must not fail the registration.
         """
         if self._table.find(BROKER_GROUPS_NAMESPACE, broker_name) == cluster:
             return
@@ -135,7 +135,9 @@ class KeptKeyValues:
             self._table.put(BROKER_GROUPS_NAMESPACE, broker_name, cluster)
             self._save()
         except DLedgerError as error:
-            logger.warning("broker group not noted broker_name=%s error=%s", broker_name, error)
+            logger.warning(
+                "cannot persist broker group broker_name=%s error=%s", broker_name, error
+            )
 
     def _save(self) -> None:
         if self._file is not None:

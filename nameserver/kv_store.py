@@ -1,7 +1,4 @@
-"""The key-value configuration that admin tools keep in a nameserver: pure, without I/O.
-
-Keeps the key-value table in a JSON file.
-"""
+"""The nameserver's key-value configuration table and its JSON file."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ VALUE_LENGTH_MAX = 64 * 1024
 
 
 class KeyValueTable:
-    """Values by namespace and key."""
+    """An in-memory table of strings, indexed by namespace and key."""
 
     def __init__(self, tables: Mapping[str, Mapping[str, str]] | None = None) -> None:
         self._tables = {name: dict(table) for name, table in (tables or {}).items() if table}
@@ -39,11 +36,11 @@ class KeyValueTable:
         return f"<KeyValueTable namespaces={len(self._tables)} entries={self._count}>"
 
     def put(self, namespace: str, key: str, value: str) -> None:
-        """Sets a value.
+        """Set a value.
 
         Raises:
-            InvalidParameterError: A name is empty or something is too long.
-            FlowControlError: The table holds `ENTRIES_MAX` entries.
+            InvalidParameterError: The namespace or key is empty, or an argument is too long.
+            FlowControlError: The table already has `ENTRIES_MAX` entries.
         """
         for name, text in (("namespace", namespace), ("key", key)):
             if not text or len(text) > NAME_LENGTH_MAX:
@@ -57,10 +54,10 @@ class KeyValueTable:
         self._count += is_new
 
     def get(self, namespace: str, key: str) -> str:
-        """Returns a value.
+        """Return a value.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: The key does not exist.
         """
         value = self._tables.get(namespace, {}).get(key)
         if value is None:
@@ -68,11 +65,11 @@ class KeyValueTable:
         return value
 
     def find(self, namespace: str, key: str) -> str | None:
-        """Returns a value, or `None`."""
+        """Return a value, or `None`."""
         return self._tables.get(namespace, {}).get(key)
 
     def delete(self, namespace: str, key: str) -> bool:
-        """Removes a value; returns whether there was one."""
+        """Delete a value and return whether it existed."""
         table = self._tables.get(namespace, {})
         if table.pop(key, None) is None:
             return False
@@ -82,10 +79,10 @@ class KeyValueTable:
         return True
 
     def namespace(self, namespace: str) -> dict[str, str]:
-        """Returns all values of a namespace.
+        """Return a copy of a namespace.
 
         Raises:
-            NotFoundError: There are none.
+            NotFoundError: The namespace is empty.
         """
         table = self._tables.get(namespace)
         if not table:
@@ -93,7 +90,7 @@ class KeyValueTable:
         return dict(table)
 
     def tables(self) -> dict[str, dict[str, str]]:
-        """Returns a copy of everything."""
+        """Return a copy of all namespaces."""
         return {name: dict(table) for name, table in self._tables.items()}
 
 
@@ -101,16 +98,16 @@ FILE_BYTES_MAX = 64 * 1024 * 1024
 
 
 class KeyValueFile:
-    """One file, replaced as a whole."""
+    """The JSON file of a `KeyValueTable`, replaced atomically on each save."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def load(self) -> KeyValueTable:
-        """Returns the table; empty if there is no file.
+        """Read the table, or return an empty table if the file does not exist.
 
         Raises:
-            ConfigError: The file cannot be read or is not such a table.
+            ConfigError: The file is unreadable or malformed.
         """
         narrow([self._path])
         try:
@@ -126,16 +123,20 @@ class KeyValueFile:
         except ValueError:
             content = None
         if not _is_table(content):
-            raise ConfigError("key-value file", str(self._path), "must be a table of texts")
+            raise ConfigError(
+                "key-value file",
+                str(self._path),
+                ("must be a JSON object that maps namespaces to objects of strings"),
+            )
         return KeyValueTable(content)
 
     def save(self, table: KeyValueTable) -> None:
-        """Replaces the file.
+        """Replace the file with the content of `table`.
 
         Durability: synced on return.
 
         Raises:
-            DiskFailureError: It could not be written; the old file stays.
+            DiskFailureError: The write or the sync failed.
         """
         try:
             write_whole(self._path, json.dumps(table.tables()).encode())

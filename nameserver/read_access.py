@@ -1,8 +1,8 @@
-"""Who may learn what from a nameserver: pure, without I/O.
+"""Read authorization for a nameserver: which user may see which routes and topics. No I/O.
 
-Each broker group says who its users are, and what they may do there. So a group's topics are shown
-to those whom that group knows, by its own rules. A group that has users and has not told them yet
-is shown to nobody; one without users, or of a version that does not say, to everybody.
+Each broker group sends its own users and rules, which govern access to that group's topics. If a
+broker group has users but has not sent them yet, its topics are hidden from all users. If it has no
+users, or runs a version that does not report them, its topics are public.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ _LAST: Final = chr(0x10FFFF)
 
 
 class KnownUser(NamedTuple):
-    """A user as one broker group knows him: `secrets` with their ends in ms (0: never)."""
+    """A user of one broker group. `secrets` pairs each secret with its expiry in ms (0: never)."""
 
     secrets: tuple[tuple[str, int], ...]
     is_super: bool = False
     rules: tuple[Rule, ...] = ()
 
     def may(self, need: Need, source: str) -> bool:
-        """Whether he may do that from there."""
+        """Return whether the user has a permission when connecting from `source`."""
         return self.is_super or decide(self.rules, need, source)
 
     def sees(self, topic: str, source: str) -> bool:
-        """Whether he has any right to a topic, or to all of the cluster."""
+        """Return whether the user has any permission on `topic`, or Get on the cluster."""
         return self.may(SEE_ALL, source) or any(
             self.may(_of_topic(topic, action), source) for action in Action
         )
@@ -45,22 +45,22 @@ _NOBODY: Final = KnownUser(())
 
 @dataclass(slots=True)
 class _Group:
-    users: Mapping[str, KnownUser] | None = None  # None: it has not told them yet
-    is_leader_silent: bool = False  # its leader is of a version that tells no users: others have to
+    users: Mapping[str, KnownUser] | None = None  # None until the users are received
+    is_leader_silent: bool = False  # the leader's version sends no users, so followers must
 
 
 @dataclass(frozen=True, kw_only=True)
 class Reader:
-    """Who asks, as each group knows him.
+    """The principal of a request, as authenticated by each broker group's users.
 
     Attributes:
-        name: His name; empty for nobody.
-        source: The address he asks from.
-        known: What he may do, by the groups that know him and his secret.
-        closed: The groups that want to know who asks.
-        until_ms: When one of the secrets ends by which he is known; 0: never.
-        is_early: Whether a group may yet say who he is: none has registered, or one has not told
-            its users. The nameserver has just started then.
+        name: The user name, or "" for an anonymous request.
+        source: The client's address.
+        known: The user's record in each broker group that accepts the credentials.
+        closed: The broker groups that require authentication.
+        until_ms: The earliest expiry of the matching secrets, or 0 for never.
+        is_early: The principal is unknown, but the user lists are still incomplete, as happens
+            just after the nameserver starts.
     """
 
     name: str = ""
@@ -72,11 +72,11 @@ class Reader:
 
     @property
     def is_user(self) -> bool:
-        """Whether he is somebody, or nobody is asked."""
+        """Whether the principal is authenticated, or no broker group requires that."""
         return not self.closed or bool(self.known)
 
     def sees(self, group: str, cluster: str, topic: str) -> bool:
-        """Whether a group's topic is shown to him."""
+        """Return whether the principal may see a topic in a broker group."""
         if group not in self.closed:
             return True
         user = self.known.get(group)
@@ -85,28 +85,31 @@ class Reader:
         )
 
     def has_right(self, topic: str) -> bool:
-        """Whether he would see a topic in any group: what does not exist is told to nobody else."""
+        """Return whether any broker group would let the principal see `topic`.
+
+        Only such principals may learn that a topic does not exist.
+        """
         return not self.closed or any(
             topic in _for_all_users(group, "") or user.sees(topic, self.source)
             for group, user in self.known.items()
         )
 
     def may(self, need: Need) -> bool:
-        """Whether he may do something to the nameserver itself: if all groups let him do it."""
+        """Return whether every broker group with users grants a permission to the principal."""
         return bool(self.known) and all(
             group in self.known and self.known[group].may(need, self.source)
             for group in self.closed
         )
 
     def topics(self, group: str, names: Sequence[str]) -> Sequence[str]:
-        """Returns which of a group's topics he has a right to.
+        """Return those of a broker group's topics that the principal may see.
 
         Args:
-            group: Its name.
-            names: Of its topics, in alphabetical order.
+            group: The broker group's name.
+            names: The broker group's topics, sorted.
 
         Cost:
-            Proportional to what he sees, not to what there is, but for rules that deny.
+            Proportional to the number of topics that the user's rules match.
         """
         if group not in self.closed:
             return names
@@ -131,27 +134,30 @@ EVERYTHING: Final = Reader()
 
 
 def reader_of(command: Command) -> Reader:
-    """Returns who makes a request; where nobody is asked, one who sees everything."""
+    """Return a request's principal, or an unrestricted principal if none was set."""
     return command.asker if isinstance(command.asker, Reader) else EVERYTHING
 
 
 class Readers:
-    """The users of all groups. One caller at a time."""
+    """The users of all broker groups. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._groups: dict[str, _Group] = {}  # those that have users
+        self._groups: dict[str, _Group] = {}  # broker groups that require authentication
         self._open: set[str] = set()
-        # Raised with each change, so that what was found out about somebody can be kept until then.
+        # Incremented on every change, to invalidate cached principals.
         self.version = 0
 
     def __repr__(self) -> str:
         return f"<Readers groups={len(self._groups)}>"
 
     def registered(self, group: str, *, has_users: bool | None, leads: bool) -> bool | None:
-        """Takes note of whether a group has users; returns whether they are known, if it has any.
+        """Record whether a broker group has users.
 
-        A leader's word counts. A follower may be of another version, or still have its old
-        settings: it can only say that there are users where nothing is known.
+        The leader is authoritative. A follower may run another version or have outdated settings,
+        so it can turn authentication on for a broker group but not off.
+
+        Returns:
+            Whether the user list is up to date, or None if the replica has no users to send.
         """
         found = self._groups.get(group)
         if found is not None and leads:
@@ -170,29 +176,29 @@ class Readers:
         return found.users is not None and not found.is_leader_silent
 
     def put(self, group: str, users: Mapping[str, KnownUser], *, leads: bool) -> None:
-        """Takes the users of a group; those that a follower tells only while none are known."""
+        """Store a broker group's users. A follower's list is only a fallback for the leader's."""
         found = self._groups.setdefault(group, _Group())
         if leads or found.users is None or found.is_leader_silent:
             found.users = users
             self.version += 1
 
     def keep_only(self, groups: Collection[str]) -> None:
-        """Forgets groups that are gone."""
+        """Remove all broker groups that are not in `groups`."""
         for name in [name for name in (*self._groups, *self._open) if name not in groups]:
             self._groups.pop(name, None)
             self._open.discard(name)
             self.version += 1
 
     def reader(self, name: str, source: str, proves: Callable[[str], bool], now_ms: int) -> Reader:
-        """Returns who asks.
+        """Authenticate a user against every broker group and return the principal.
 
         Args:
-            name: Who he says he is; empty for nobody.
-            source: The address he asks from.
-            proves: Whether what he shows was made with a secret.
-            now_ms: The time, for secrets that have been replaced.
+            name: The claimed user name, or "" for an anonymous request.
+            source: The client's address.
+            proves: Returns whether the client's signature matches a given secret.
+            now_ms: The current time, for expiring rotated secrets.
         """
-        answers: dict[str, bool] = {}  # most groups have the same secret
+        answers: dict[str, bool] = {}  # cached: most broker groups share the secret
         known: dict[str, KnownUser] = {}
         ends: list[int] = []
         for group, held in self._groups.items() if name else ():
@@ -218,12 +224,12 @@ class Readers:
 
 
 def _for_all_users(group: str, cluster: str) -> frozenset[str]:
-    """Returns the topics whose routes clients of all users ask for, to find brokers by them."""
+    """Return the system topics that every user's client looks up to discover brokers."""
     return frozenset({AUTO_CREATE_TOPIC, TRACE_TOPIC, group, cluster, f"{cluster}_REPLY_TOPIC"})
 
 
 def _of_topic(topic: str, action: Action) -> Need:
-    """Returns the right to a topic; a consumer group's own topics belong to the group."""
+    """Return the permission for a topic. Retry and dead-letter topics map to their group."""
     for prefix in _GROUP_PREFIXES:
         if topic.startswith(prefix):
             return Need(Kind.GROUP, topic[len(prefix) :], (action,))
@@ -231,7 +237,7 @@ def _of_topic(topic: str, action: Action) -> Need:
 
 
 def _named_by(resource: str, names: Sequence[str]) -> Iterator[int]:
-    """Yields the places of the topics that a rule's resource names."""
+    """Yield the indexes in `names` of the topics that match a rule's resource."""
     if resource == "*":
         yield from range(len(names))
         return
@@ -246,7 +252,7 @@ def _named_by(resource: str, names: Sequence[str]) -> Iterator[int]:
 
 
 def _beginning(name: str, names: Sequence[str]) -> Iterable[int]:
-    """Returns the places of a name, or with * at its end of all that begin so."""
+    """Return the indexes in `names` that match `name`. A trailing * matches any suffix."""
     if not name.endswith("*"):
         at = bisect_left(names, name)
         return range(at, at + (at < len(names) and names[at] == name))

@@ -1,4 +1,4 @@
-"""What the route table takes, holds and gives."""
+"""The data types and errors of the route table."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ LEADER_ID = 0
 
 
 class ChangesDoNotFitError(RequestError):
-    """A registration holds changes since a version that is not the one known here."""
+    """An incremental registration is based on a version that this nameserver does not have."""
 
 
 class OvertakenError(RequestError):
-    """A registration arrived behind a later one of the same replica."""
+    """A registration arrived after a newer registration of the same replica."""
 
 
 class StaleRegistrationError(RequestError):
-    """A registration for broker id 0 lost against one of a higher (or the same) term."""
+    """A registration conflicts with a leader of the same or a higher term."""
 
     def __init__(self, broker_name: str, term: int, known_term: int, known_address: str) -> None:
         super().__init__(
@@ -37,15 +37,15 @@ class StaleRegistrationError(RequestError):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RouteLimits:
-    """Bounds of everything that grows in the table.
+    """Limits of the route table.
 
     Attributes:
-        groups_max: Broker groups.
-        members_max: Replicas of one group.
-        topics_max: Topics of one group.
+        groups_max: Maximum number of broker groups.
+        members_max: Maximum number of replicas per broker group.
+        topics_max: Maximum number of topics per broker group.
         expiry_ms: A replica that has been silent for this long is removed.
-        expiry_min_ms: Shortest expiry that a broker may ask for.
-        expiry_max_ms: Longest expiry that a broker may ask for.
+        expiry_min_ms: Shortest expiry that a broker may request.
+        expiry_max_ms: Longest expiry that a broker may request.
     """
 
     groups_max: int = 4096
@@ -58,7 +58,7 @@ class RouteLimits:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class DataVersion:
-    """Version of a broker's topic table; compared for equality only."""
+    """The version of a broker's topic table."""
 
     state_version: int = 0
     timestamp_ms: int = 0
@@ -67,21 +67,20 @@ class DataVersion:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Registration:
-    """What one broker replica says about itself.
+    """The content of a replica's REGISTER_BROKER request.
 
     Attributes:
-        broker_id: 0 for the leader, follower number + 1 otherwise.
-        term: Raft term in which it took this role; 0 if the broker announces none.
-        shared_address: An address that the leader took over from the one before it and that the
-            next one will take over; "" if there is none.
-        life: Differs with every start of the replica; 0 if the broker announces none.
-        number: Counts its registrations in that life.
-        connection_id: Connection on which it arrived; its loss removes the address.
-        expiry_ms: Expiry that the broker asks for, or `None`.
-        topics: Of the leader: all, or those that changed since `since`.
-        data_version: Of the topics.
-        since: Of the registration before, if this one holds only what has changed.
-        removed: Topics that are gone since then.
+        broker_id: 0 for the leader, otherwise the follower's number + 1.
+        term: The Raft term in which the replica took this role, or 0 if it sends none.
+        shared_address: An address that moves from leader to leader, or "".
+        life: The replica's incarnation, which changes on every start, or 0 if it sends none.
+        number: The sequence number of this registration within the incarnation.
+        connection_id: The request's connection. The replica is removed when it closes.
+        expiry_ms: The expiry that the broker requests, or `None`.
+        topics: The leader's topics. If `since` is set, only the changed topics.
+        data_version: The version of the topic table.
+        since: The base version of an incremental registration, otherwise `None`.
+        removed: The topics deleted since the base version.
     """
 
     cluster: str
@@ -103,7 +102,7 @@ class Registration:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RegisterOutcome:
-    """What a registration changed, and the leader as known afterwards ("" if none)."""
+    """The effects of a registration. The leader's addresses are "" if there is no leader."""
 
     is_new_member: bool
     is_new_leader: bool
@@ -124,7 +123,7 @@ class Member:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class GroupRoute:
-    """A broker group as clients see it: `addresses` by broker id, ascending."""
+    """A broker group as returned to clients. `addresses` is ordered by broker id."""
 
     cluster: str
     broker_name: str
@@ -133,7 +132,7 @@ class GroupRoute:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TopicRoute:
-    """The groups that hold a topic, by broker name, and each group's settings of the topic."""
+    """The broker groups that have a topic, and the topic's settings in each group."""
 
     groups: tuple[GroupRoute, ...]
     topics: Mapping[str, TopicConfig]
@@ -141,7 +140,7 @@ class TopicRoute:
 
 @dataclass(slots=True)
 class MemberRow:
-    """A replica as the table holds it."""
+    """The route table's record of a replica."""
 
     broker_id: int
     address: str
@@ -157,31 +156,32 @@ class MemberRow:
 
 @dataclass(slots=True)
 class GroupRow:
-    """A broker group as the table holds it."""
+    """The route table's record of a broker group."""
 
     cluster: str
     broker_name: str
     members: dict[int, MemberRow] = field(default_factory=dict)  # by broker id
     topics: dict[str, TopicConfig] = field(default_factory=dict)
     topics_version: tuple[int, DataVersion] | None = None
-    is_edited: bool = False  # a topic was deleted here that its leader had announced
-    leader_term: int = 0  # highest term ever registered.  Invariant: never falls.
-    heard_ms: int = 0  # when a replica that knows of that term was last heard of
-    leader_address: str = ""  # who registered with it; stays after the leader is gone
-    shared_address: str = ""  # of the newest leader; the next one takes it over
+    is_edited: bool = False  # a registered topic was deleted from this nameserver
+    leader_term: int = 0  # highest leader term registered; reset only if the group is recreated
+    heard_ms: int = 0  # last contact with a replica that knows `leader_term`
+    leader_address: str = ""  # leader of `leader_term`; kept after it is removed
+    shared_address: str = ""  # address that moves with the leadership
     is_write_wiped: bool = False
 
     def by_address(self, address: str) -> MemberRow | None:
-        """Returns the replica at an address."""
+        """Return the replica at `address`, or `None`."""
         return next((m for m in self.members.values() if m.address == address), None)
 
     def view(self, *, own_addresses: bool = True) -> GroupRoute:
-        """Returns what clients get to know."""
+        """Return the broker group as clients see it."""
         addresses = {key: self.members[key].address for key in sorted(self.members)}
         if self.shared_address and addresses and not own_addresses:
-            # Also while nobody leads: the next leader will be found there. The leader's own is
-            # shown as a follower's: consumers must reach every replica, and may be connected to
-            # the leader before at the shared one.
+            # List the shared address as the leader's even during an election, because the next
+            # leader will take it over. List the leader's own address as a follower's: consumers
+            # must reach every replica, and their connection to the shared address may still lead to
+            # the previous leader.
             own = addresses.pop(LEADER_ID, None)
             if own is not None:
                 addresses[next(key for key in itertools.count(1) if key not in addresses)] = own
@@ -189,7 +189,7 @@ class GroupRow:
         return GroupRoute(cluster=self.cluster, broker_name=self.broker_name, addresses=addresses)
 
     def shown(self, config: TopicConfig) -> TopicConfig:
-        """Returns a topic's settings as clients see them."""
+        """Return a topic's settings, without the write permission if that is wiped."""
         if not self.is_write_wiped:
             return config
         return replace(config, permission=config.permission & ~Permission.WRITE)

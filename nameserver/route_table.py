@@ -1,26 +1,26 @@
-"""Which broker groups exist, who leads them and which topics they hold: pure, without I/O.
+"""The route table: registered broker groups, their leaders and their topics. No I/O.
 
-A replica is forgotten when it says goodbye, when the connection on which it was last heard is lost,
-or when it has been silent for 120 s (`expiry_seconds` of the nameserver, unless the broker asks for
-another time). A group is forgotten with its last replica.
+A replica is removed when it unregisters, when its latest connection closes, or after 120 s of
+silence (the nameserver's `expiry_seconds`, unless the broker requests another expiry). A broker
+group is removed with its last replica.
 
-Four rules differ from Apache RocketMQ's nameserver, all because our brokers elect their leader:
+Because dledger brokers elect their leader, four rules differ from Apache RocketMQ's nameserver:
 
-* Broker id 0 of a group belongs to the registration with the highest Raft term. A deposed leader
-  that is still alive, or comes back, can never take the route again (RocketMQ #1464).
-* Unless nobody who knows of that term is heard of any more: then a lower one belongs to a group
-  that was set up afresh.
-* A group whose leader is gone keeps its last known topics while any replica is registered, so
+* Broker id 0 belongs to the registration with the highest Raft term. A deposed leader that is
+  still running, or that returns, cannot take the route back (RocketMQ #1464).
+* As an exception, a lower term wins once all replicas that know the higher term have gone
+  silent. The broker group is then assumed to have been recreated.
+* A broker group without a leader keeps its last known topics while any replica is registered, so
   that consumers still find the followers during an election.
-* Wiping the write permission is remembered per group and laid over what its brokers announce; it
-  survives re-registration, fail-over, and that all of the group's replicas are away for a time;
-  giving it back restores the announced permissions.
+* A wiped write permission is recorded per broker group and masks the registered permissions. It
+  survives re-registration, failover and the absence of all replicas. Adding the permission back
+  restores the registered permissions.
 
-A replica that gets no answer connects again. What it sent on the old connection may still arrive,
-behind what it has said since, and changes nothing then.
+A replica reconnects when a request times out. A registration from the old connection can then
+arrive after a newer registration, and is rejected.
 
-Brokers that announce no term (Apache RocketMQ's own) follow RocketMQ's rules: the last
-registration wins unless its state version is lower.
+Brokers that send no term (Apache RocketMQ's) follow RocketMQ's rule: the last registration wins
+unless its state version is lower.
 """
 
 from __future__ import annotations
@@ -46,20 +46,20 @@ from nameserver.route_records import (
     TopicRoute,
 )
 
-# Replicas register several times in this part of the time after which a silent one is removed.
+# A live replica registers several times within `expiry_ms / SILENCE_DIVISOR`.
 SILENT_PART = 4
 
 
 class RouteTable:
-    """Registered broker groups and their topics.
+    """The registered broker groups and their topics.
 
-    Takes plain values and `now_ms` of a monotonic clock. One caller at a time.
+    Callers pass the time as `now_ms`, from a monotonic clock. Not thread-safe.
     """
 
     def __init__(self, limits: RouteLimits | None = None) -> None:
         self._limits = limits or RouteLimits()
         self._groups: dict[str, GroupRow] = {}
-        self._write_wiped: set[str] = set()  # outlives the groups
+        self._write_wiped: set[str] = set()  # kept when a broker group is removed
 
     def __repr__(self) -> str:
         members = sum(len(group.members) for group in self._groups.values())
@@ -68,15 +68,15 @@ class RouteTable:
     # --- brokers --------------------------------------------------------------------------------
 
     def register(self, registration: Registration, now_ms: int) -> RegisterOutcome:
-        """Takes in what a replica announces about itself.
+        """Add or update a replica from its registration.
 
         Raises:
-            StaleRegistrationError: Another replica holds broker id 0 with a higher term (or the
-                same one), or this address has since announced itself in a higher term. Nothing
-                changed.
-            OvertakenError: The replica has registered again since. Nothing changed.
-            ChangesDoNotFitError: All topics are needed. No route changed.
-            FlowControlError: A limit of the table is reached. Nothing changed.
+            StaleRegistrationError: Another replica has broker id 0 in the same or a higher term, or
+                this address has since registered in a higher term. The table is unchanged.
+            SupersededRegistrationError: A newer registration of this replica has arrived. The
+                table is unchanged.
+            FullRegistrationRequiredError: The incremental update does not apply. No route changed.
+            FlowControlError: A limit would be exceeded. The table is unchanged.
         """
         group = self._groups.get(registration.broker_name)
         self._check_order(group, registration)
@@ -117,18 +117,18 @@ class RouteTable:
         )
 
     def unregister(self, broker_name: str, broker_id: int, address: str, life: int = 0) -> bool:
-        """Removes a replica that says goodbye; returns whether it was registered like that."""
+        """Remove a replica. Return False if no registration matches the arguments."""
         group = self._groups.get(broker_name)
         member = group.members.get(broker_id) if group else None
         if group is None or member is None or member.address != address:
             return False
         if life and life != member.life:
-            return False  # it has started again since
+            return False  # the request is from an earlier incarnation
         self._remove(group, member)
         return True
 
     def heartbeat(self, broker_name: str, address: str, connection_id: int, now_ms: int) -> bool:
-        """Notes that a replica is alive; returns whether it is registered."""
+        """Record that a replica is alive. Return whether it is registered."""
         group = self._groups.get(broker_name)
         member = group.by_address(address) if group else None
         if group is None or member is None:
@@ -140,21 +140,21 @@ class RouteTable:
         return True
 
     def is_heard_on(self, broker_name: str, address: str, connection_id: int) -> bool:
-        """Returns whether a replica is registered, and was last heard on this connection."""
+        """Return whether a replica is registered and this is its latest connection."""
         group = self._groups.get(broker_name)
         member = group.by_address(address) if group else None
         return member is not None and member.connection_id == connection_id
 
     def connection_lost(self, connection_id: int) -> list[Member]:
-        """Removes the replicas whose latest registration came on this connection."""
+        """Remove and return the replicas whose latest connection has closed."""
         return self._remove_where(lambda member: member.connection_id == connection_id)
 
     def expire(self, now_ms: int) -> list[Member]:
-        """Removes the replicas that have been silent for too long."""
+        """Remove and return the replicas whose registration has expired."""
         return self._remove_where(lambda member: member.seen_ms + member.expiry_ms <= now_ms)
 
     def next_deadline_ms(self) -> int | None:
-        """Returns when `expire` will next have something to do, or `None`."""
+        """Return the time at which the next registration expires, or `None`."""
         return min(
             (
                 member.seen_ms + member.expiry_ms
@@ -165,7 +165,7 @@ class RouteTable:
         )
 
     def data_version(self, broker_name: str, address: str) -> DataVersion | None:
-        """Returns the version of the topic table that this address last registered."""
+        """Return the topic table version that `address` last registered, or `None`."""
         group = self._groups.get(broker_name)
         member = group.by_address(address) if group else None
         return member.data_version if member else None
@@ -173,15 +173,15 @@ class RouteTable:
     # --- routes ---------------------------------------------------------------------------------
 
     def route(self, topic: str, *, own_addresses: bool = True) -> TopicRoute:
-        """Returns where a topic lives.
+        """Return a topic's route.
 
         Args:
-            topic: The topic.
-            own_addresses: Leaders' own addresses, for who learns of a new leader at once, rather
-                than those that the next leader takes over.
+            topic: The topic's name.
+            own_addresses: List each leader under its own address, not under the shared address
+                that moves with the leadership. For clients that track leader changes.
 
         Raises:
-            TopicNotFoundError: No group with a registered replica holds it.
+            TopicNotFoundError: No registered broker group has the topic.
         """
         holders = [group for group in self._sorted() if topic in group.topics]
         if not holders:
@@ -192,16 +192,16 @@ class RouteTable:
         )
 
     def groups(self, *, own_addresses: bool = True) -> list[GroupRoute]:
-        """Returns all groups by broker name; `own_addresses` as in `route`."""
+        """Return all broker groups, sorted by name. See `route` for `own_addresses`."""
         return [group.view(own_addresses=own_addresses) for group in self._sorted()]
 
     def group(self, broker_name: str) -> GroupRoute | None:
-        """Returns one group, or `None`."""
+        """Return a broker group, or `None`."""
         group = self._groups.get(broker_name)
         return group.view() if group else None
 
     def clusters(self) -> dict[str, list[str]]:
-        """Returns the broker names of each cluster, both in alphabetical order."""
+        """Return each cluster's broker names. Clusters and names are sorted."""
         found: dict[str, list[str]] = {}
         for group in self._sorted():
             found.setdefault(group.cluster, []).append(group.broker_name)
@@ -212,12 +212,12 @@ class RouteTable:
         cluster: str | None = None,
         shown: Callable[[str, Sequence[str]], Iterable[str]] | None = None,
     ) -> list[str]:
-        """Returns the names of all topics, or of those held in one cluster, alphabetically.
+        """Return the sorted topic names.
 
         Args:
-            cluster: Its name.
-            shown: Returns which of a group's topics count; it gets the group's name and theirs, in
-                alphabetical order. All by default.
+            cluster: Include only this cluster's broker groups.
+            shown: An optional filter. It receives a broker group's name and sorted topic names,
+                and returns the names to include.
         """
         names: set[str] = set()
         for group in self._groups.values():
@@ -232,7 +232,7 @@ class RouteTable:
     # --- administration -------------------------------------------------------------------------
 
     def set_write_wiped(self, broker_name: str, wiped: bool) -> int:
-        """Hides (or gives back) the write permission of a group's topics; returns their number."""
+        """Wipe or restore a broker group's write permission. Return its number of topics."""
         group = self._groups.get(broker_name)
         if not wiped:
             self._write_wiped.discard(broker_name)
@@ -244,19 +244,19 @@ class RouteTable:
         return len(group.topics)
 
     def remember_wiped(self, broker_names: Iterable[str]) -> None:
-        """Takes over the groups whose write permission was wiped in an earlier life."""
+        """Restore the wiped write permissions that were saved before a restart."""
         self._write_wiped.update(broker_names)
 
     @property
     def write_wiped(self) -> frozenset[str]:
-        """The groups whose write permission is wiped, whether or not they are registered."""
+        """The broker groups whose write permission is wiped, registered or not."""
         return frozenset(self._write_wiped)
 
     def delete_topic(self, topic: str, cluster: str | None = None) -> bool:
-        """Forgets a topic until a broker announces a changed table; returns whether it was known.
+        """Remove a topic until a broker registers a changed table. Return whether it existed.
 
-        The brokers hold the truth: delete the topic there first. One that announces only changes
-        is asked for all topics, for it may have created the topic again in between.
+        Brokers are the source of truth, so delete the topic there first. A broker that registers
+        incrementally is asked for a full registration, because it may have recreated the topic.
         """
         found = False
         for group in self._groups.values():
@@ -266,10 +266,10 @@ class RouteTable:
         return found
 
     def put_topic(self, topic: str, configs: Mapping[str, TopicConfig]) -> int:
-        """Adds a topic to registered groups by broker name; returns to how many.
+        """Add a topic to the registered broker groups named in `configs`. Return their number.
 
         Raises:
-            FlowControlError: A group would hold too many topics. Nothing changed.
+            FlowControlError: A broker group would exceed `topics_max`. The table is unchanged.
         """
         known = [(self._groups[name], configs[name]) for name in configs if name in self._groups]
         for group, _ in known:
@@ -329,35 +329,36 @@ class RouteTable:
             raise FlowControlError(f"topics_max = {limits.topics_max} topics exceeded")
 
     def _check_changes(self, group: GroupRow | None, registration: Registration) -> None:
-        """Refuses changes of topics that are not the known ones."""
+        """Reject an incremental registration whose base version is not the stored version."""
         if registration.since is None or registration.broker_id != LEADER_ID:
             return
         if group is not None and group.is_edited:
             group.topics_version = None
-        versions = (registration.since, registration.data_version)  # the latter: it comes again
+        versions = (registration.since, registration.data_version)  # a retry matches the second
         if group is None or group.topics_version not in [(registration.term, v) for v in versions]:
             raise ChangesDoNotFitError(f"{registration.broker_name}: all topics are needed")
 
     def _is_afresh(self, group: GroupRow, registration: Registration, now_ms: int) -> bool:
-        """Whether a leader of a low term leads a group that was set up afresh.
+        """Return whether a leader with a lower term belongs to a recreated broker group.
 
-        The old one's hosts are gone without a word: nobody who knows of its term is heard of.
+        That is assumed once every replica that knew the stored term has gone silent, as when the
+        old hosts were lost without unregistering.
         """
         is_lower = registration.broker_id == LEADER_ID and 0 < registration.term < group.leader_term
         return is_lower and group.heard_ms + self._limits.expiry_ms // SILENT_PART <= now_ms
 
     def _forget_lost(self, group: GroupRow, term: int) -> GroupRow | None:
-        """Forgets a group's life before; followers of the new one may have registered already."""
+        """Remove the replicas of the old broker group, but keep the new group's followers."""
         for member in [member for member in group.members.values() if member.term > term]:
             self._remove(group, member)
         group.leader_term = 0
         return self._groups.get(group.broker_name)
 
     def _check_terms(self, group: GroupRow, registration: Registration) -> None:
-        """Refuses what an election has overtaken."""
+        """Reject a registration that an election has made stale."""
         same_address = group.leader_address == registration.address
         if registration.broker_id != LEADER_ID:
-            # A follower's announcement that was overtaken by its own election must not undo it.
+            # A delayed registration as follower must not undo the same replica's later election.
             leader = group.members.get(LEADER_ID)
             if (
                 leader is not None
@@ -385,9 +386,9 @@ class RouteTable:
         )
 
     def _take_topics(self, group: GroupRow, registration: Registration) -> bool:
-        """Replaces a group's topics if term or version changed.
+        """Update a broker group's topics if the term or the version has changed.
 
-        An unchanged version is not taken again, so that a topic deleted here stays deleted.
+        An unchanged version is ignored, so that a topic deleted from the nameserver stays deleted.
         """
         version = (registration.term, registration.data_version)
         if group.topics_version == version:
@@ -414,8 +415,8 @@ class RouteTable:
     def _remove(self, group: GroupRow, member: MemberRow) -> Member:
         del group.members[member.broker_id]
         if not group.members:
-            # Nobody is left who could serve its topics. The remembered term goes too: whoever
-            # comes next is either in a higher one or a group that was set up afresh.
+            # No replica is left to serve the topics. Drop the stored term too: the next
+            # registration comes from a later term or from a recreated broker group.
             del self._groups[group.broker_name]
         return Member(
             cluster=group.cluster,
@@ -426,6 +427,6 @@ class RouteTable:
 
 
 def address_is_valid(address: str) -> bool:
-    """Returns whether an address has the form host:port with a usable port."""
+    """Return whether an address has the form host:port with a usable port."""
     place = split_address(address)
     return place is not None and place[1] > 0 and len(address) <= 255

@@ -1,4 +1,4 @@
-"""A nameserver: the processor behind a remoting server, and its expiry task."""
+"""The nameserver's settings and its server, which also expires silent brokers."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ _EXPIRY_CHECK_S = 5.0
 
 @dataclass(frozen=True, kw_only=True)
 class NameserverConfig:
-    """One nameserver.
+    """Settings of a nameserver.
 
     Attributes:
-        host: Address to bind. Loopback unless told otherwise.
-        port: Port to bind; 0 takes a free one.
+        host: Address to bind. Defaults to loopback.
+        port: Port to bind. 0 picks a free port.
         expiry_seconds: A broker that has been silent for this long is removed.
-        data_directory: Where key-value configuration is kept; `None`: in memory only.
-        tls: As the section `[tls]` of brokers.
-        credentials: File with the cluster's own user: only he changes anything here. `None`:
-            everybody may.
-        access: What takes a user, with `credentials`. `changes`: only what changes something.
-            `reads`: also routes, topics and key values, of which a user sees those he has a right
-            to. `report`: as `changes`; what `reads` would refuse is written to the audit log.
+        data_directory: Directory for the key-value configuration. `None` keeps it in memory only.
+        tls: Same as the `[tls]` section of a broker.
+        credentials: File with the credentials of the cluster's internal user, which is then
+            required for changes. `None` allows anyone to make changes.
+        access: The requests that require a user when `credentials` is set. `changes`: only changes.
+            `reads`: also reads of routes, topics and key-value entries, filtered by the user's
+            permissions. `report`: like `changes`, but audit-logs requests that `reads` would deny.
         balancers: Addresses and networks whose connections begin with a PROXY header.
     """
 
@@ -54,9 +54,9 @@ class NameserverConfig:
 
     def __post_init__(self) -> None:
         if not 0 <= self.port <= 65_535:
-            raise ConfigError("port", self.port, "must lie in 0..65535")
+            raise ConfigError("port", self.port, "must be from 0 to 65535")
         if not 1 <= self.expiry_seconds <= 3600:
-            raise ConfigError("expiry_seconds", self.expiry_seconds, "must lie in 1..3600")
+            raise ConfigError("expiry_seconds", self.expiry_seconds, "must be from 1 to 3600")
         if self.access != "changes" and self.credentials is None:
             raise ConfigError("access", self.access, "needs credentials: the cluster's own user")
 
@@ -72,13 +72,13 @@ def _guard(config: NameserverConfig, clock: Clock) -> Guard | None:
 
 
 class NameserverServer:
-    """One nameserver in the running event loop."""
+    """A nameserver that runs on the current event loop."""
 
     def __init__(self, config: NameserverConfig, clock: Clock | None = None) -> None:
-        """Reads the key-value file, if any.
+        """Load the credentials and the key-value file, if configured.
 
         Raises:
-            ConfigError: The data directory or the credentials cannot be used.
+            ConfigError: The data directory or the credentials are unusable.
         """
         self._config = config
         key_values = None
@@ -113,7 +113,7 @@ class NameserverServer:
 
     @property
     def port(self) -> int:
-        """The port that was bound."""
+        """The bound port."""
         return self._server.port
 
     @property
@@ -122,7 +122,7 @@ class NameserverServer:
         return self._server.connections
 
     async def start(self) -> None:
-        """Binds and serves.
+        """Bind the address and start serving.
 
         Raises:
             ConfigError: The address cannot be bound.
@@ -138,7 +138,7 @@ class NameserverServer:
         self._expiry = asyncio.create_task(self._expire(), name="nameserver expiry")
 
     async def stop(self, drain_s: float = 1.0) -> None:
-        """Answers what is under way, then closes. Safe to call twice."""
+        """Finish the requests in flight and close the server. Idempotent."""
         if self._expiry is not None:
             self._expiry.cancel()
             with contextlib.suppress(asyncio.CancelledError):

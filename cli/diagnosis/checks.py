@@ -1,4 +1,4 @@
-"""What is wrong with a cluster, judged from what its processes say. Pure."""
+"""The cluster health checks, which evaluate the status that the servers report. No I/O."""
 
 from __future__ import annotations
 
@@ -16,55 +16,67 @@ DISK_USED_MAX = 0.85
 
 
 class Level(IntEnum):
-    """How bad a finding is."""
+    """The severity of a finding."""
 
     GOOD = 0
-    WARNING = 1  # it works, but look at it
-    PROBLEM = 2  # something does not work, or would not survive the next failure
+    WARNING = 1  # works, but needs attention
+    PROBLEM = 2  # broken, or would not survive one more failure
 
 
 class Check(NamedTuple):
-    """When a check finds a problem, and when something to look at; for the documentation."""
+    """The conditions under which a check reports a problem or a warning, for the docs."""
 
     problem: str
     warning: str = ""
 
 
 CHECKS: Final[Mapping[str, Check]] = {
-    "nameserver": Check("one does not answer"),
+    "nameserver": Check("a nameserver does not respond"),
     "brokers": Check("no nameserver knows a broker"),
     "quorum": Check(
-        "no majority answers; a replica is silent or does not follow the leader, and one more "
-        "failure would leave no majority; no replica is registered",
-        "a replica is silent or does not follow the leader, but more failures can be survived; "
-        "there are only two",
+        (
+            "no majority responds; a replica is unreachable or does not follow the "
+            "leader, and one more failure would lose the majority; no replica is "
+            "registered"
+        ),
+        (
+            "a replica is unreachable or does not follow the leader, but the group can "
+            "survive another failure; the group has only two replicas"
+        ),
     ),
-    "leader": Check("a group has none; writes fail", "your user may not look at a replica"),
-    "route": Check("a nameserver names another leader", "a nameserver does not know a follower"),
+    "leader": Check(
+        "a broker group has no leader, so writes fail",
+        ("your user lacks permission to check a replica"),
+    ),
+    "route": Check(
+        "a nameserver reports the wrong leader", "a nameserver does not know a follower"
+    ),
     "lag": Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
-    "disk": Check("full; writes are refused", f"more than {DISK_USED_MAX:.0%} full"),
-    "clocks": Check("", f"more than {CLOCK_APART_MAX_MS} ms apart"),
+    "disk": Check(
+        "a disk is full, so writes are rejected", f"a disk is more than {DISK_USED_MAX:.0%} full"
+    ),
+    "clocks": Check("", f"replica clocks differ by more than {CLOCK_APART_MAX_MS} ms"),
     "versions": Check("", "replicas run different versions, or a version is unknown"),
-    "level": Check("", "never: it shows whether an upgrade is complete"),
-    "certificates": Check("", f"one expires in less than {WARNING_DAYS} days"),
+    "level": Check("", "never; this check only shows whether an upgrade is complete"),
+    "certificates": Check("", f"a certificate expires in less than {WARNING_DAYS} days"),
     "settings": Check(
-        "replicas of a group have different values where they must agree",
+        "replicas of a broker group differ in a setting that must match",
         "the settings of a replica could not be read",
     ),
     "subscriptions": Check(
-        "members of a consumer group subscribe to different things",
+        "members of a consumer group have different subscriptions",
         "not all consumer groups could be checked",
     ),
-    "rights": Check("", "your user may not look at a nameserver or a replica"),
+    "rights": Check("", "your user lacks permission to check a nameserver or a replica"),
 }
 
 
 @dataclass(frozen=True, kw_only=True)
 class Finding:
-    """One thing that was looked at.
+    """One result of a check.
 
     Attributes:
-        check: One of `CHECKS`.
+        check: A key of `CHECKS`.
     """
 
     check: str
@@ -74,17 +86,17 @@ class Finding:
 
 @dataclass(frozen=True, kw_only=True)
 class Observation:
-    """One replica as it was asked.
+    """The result of querying one replica.
 
     Attributes:
-        group: Broker name.
-        address: Where it was asked.
-        table: What it said of itself; None: it did not answer.
-        refusal: Why it did not let us look, if it answered that.
-        asked_ms: Our wall clock halfway between question and answer.
-        round_trip_ms: How long that took: the clock is known no better.
-        settings: Those that must be the same on all replicas of its group, as texts.
-        known_as: How its group calls it, if it does not tell itself.
+        group: The name of the broker group.
+        address: The address that was queried.
+        table: The replica's runtime information, or None if the request failed.
+        refusal: The auth error, if the replica denied the request.
+        asked_ms: The local wall clock time halfway between request and response.
+        round_trip_ms: The request's duration, which limits the accuracy of clock comparisons.
+        settings: The settings that must match across the broker group, as strings.
+        known_as: The replica's id according to its peers.
     """
 
     group: str
@@ -98,11 +110,11 @@ class Observation:
 
     @property
     def name(self) -> str:
-        """The replica's id, or its address if nobody knows that."""
+        """The replica's id, or its address if the id is unknown."""
         return (self.table or {}).get("replicaId") or self.known_as or self.address
 
     def number(self, key: str) -> int:
-        """Returns a number of the table, 0 if there is none."""
+        """Return an integer from `table`, or 0 if it is missing or malformed."""
         try:
             return int((self.table or {}).get(key) or 0)
         except ValueError:
@@ -110,12 +122,12 @@ class Observation:
 
     @property
     def answers(self) -> bool:
-        """Whether it lives, even if it did not let us look."""
+        """Whether the replica responded, even if with an auth error."""
         return self.table is not None or bool(self.refusal)
 
     @property
     def serves(self) -> bool:
-        """Whether it leads and takes writes."""
+        """Whether the replica is the leader and accepts writes."""
         return (self.table or {}).get("raftServing") == "true"
 
 
@@ -132,15 +144,15 @@ def diagnose(
     *,
     unwelcome: Mapping[str, str] | None = None,
 ) -> list[Finding]:
-    """Returns the findings. A check without any evidence has none.
+    """Run all checks and return their findings. A check without data yields no finding.
 
     Args:
-        nameservers: What each knows; None: it does not answer, or not us.
-        replicas: All that are known of.
-        differences: Consumer groups whose members differ.
-        remembered: Broker groups that were registered once.
-        unseen: Why consumer groups could not be looked at, somewhere.
-        unwelcome: Why nameservers did not let us look, by address.
+        nameservers: Each nameserver's routes, or None if it is unreachable or denied the request.
+        replicas: The status of every known replica.
+        differences: Consumer groups whose members have different subscriptions.
+        remembered: Broker groups that have registered in the past.
+        unseen: Errors that prevented checking some consumer groups.
+        unwelcome: Authentication and authorization errors, by nameserver address.
     """
     findings = [*_nameservers(nameservers, unwelcome or {})]
     for group in sorted(set(remembered) - {each.group for each in replicas}):
@@ -166,7 +178,7 @@ def diagnose(
 
 
 def worst(findings: Iterable[Finding]) -> Level:
-    """Returns how bad the worst finding is."""
+    """Return the highest severity among the findings."""
     return max((finding.level for finding in findings), default=Level.GOOD)
 
 
@@ -212,7 +224,7 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         level = Level.WARNING if silent or len(voters) == 2 else Level.GOOD
         text += "; it stops when one of them is lost: add a third" if len(voters) == 2 else ""
     else:
-        # One more failure, and it might be one too many.
+        # Without a spare voter, the next failure loses the quorum.
         level = Level.PROBLEM if available == needed else Level.WARNING
     yield Finding(check="quorum", level=level, text=text)
     refused = [each for each in members if each.refusal]
@@ -231,7 +243,7 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
 
 
 def _is_removed(replica: Observation, leader: Observation | None) -> bool:
-    """Returns whether a replica answers although the leader does not list it as a member."""
+    """Return whether a replica responds although the leader does not list it as a member."""
     table = {} if leader is None else leader.table or {}
     if replica.table is None or "raftVoters" not in table:
         return False
@@ -239,12 +251,12 @@ def _is_removed(replica: Observation, leader: Observation | None) -> bool:
 
 
 def _is_detached(replica: Observation, leader: Observation | None) -> bool:
-    """Returns whether a replica answers clients but does not follow the group's leader."""
+    """Return whether a replica responds to clients but does not follow the leader."""
     return leader is not None and (replica.table or {}).get("raftLeader") not in (None, leader.name)
 
 
 def _learners(leader: Observation | None) -> set[str]:
-    """Returns the addresses of a group's members that do not vote, as its leader says."""
+    """Return the addresses of the non-voting members, according to the leader."""
     table = {} if leader is None else leader.table or {}
     names = set(table.get("raftLearners", "").split(";")) - {""}
     places = (part.partition("=") for part in table.get("raftMembers", "").split(";"))
@@ -317,7 +329,7 @@ def _clocks(replicas: Sequence[Observation]) -> Iterable[Finding]:
     apart_ms = known[last][0] - known[first][0]
     doubt_ms = (known[last][1] + known[first][1]) / 2
     level = Level.WARNING if apart_ms - doubt_ms > CLOCK_APART_MAX_MS else Level.GOOD
-    text = f"clocks are {apart_ms:.0f} ms apart (known to {doubt_ms:.0f} ms)"
+    text = f"clocks are {apart_ms:.0f} ms apart (uncertainty {doubt_ms:.0f} ms)"
     if level is Level.WARNING:
         text += f": {first} is behind {last}; delayed messages may be late after a fail-over"
     yield Finding(check="clocks", level=level, text=text)
@@ -353,7 +365,7 @@ def _certificates(replicas: Sequence[Observation]) -> Iterable[Finding]:
 
 
 def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
-    """Whether an upgrade is over; `docs/operations.md`."""
+    """Report the feature level, which shows whether an upgrade is complete."""
     reached = max(each.number("groupLevel") for each in members)
     known = max(each.number("programLevel") for each in members)
     text = f"{group}: at level {reached}"
@@ -363,7 +375,7 @@ def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
 
 
 def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
-    """Whether replicas agree on what whoever leads decides for all: how long messages are kept."""
+    """Check that replicas agree on settings that the leader applies to all, like retention."""
     values: dict[str, dict[str, list[str]]] = {}
     for each in members:
         for name, text in each.settings.items():
@@ -399,7 +411,7 @@ def _subscriptions(differences: Mapping[str, Members], unseen: Sequence[str]) ->
 
 
 def _kinds(members: Members) -> list[tuple[str, Mapping[str, str]]]:
-    """Returns one member of each kind."""
+    """Return one member for each distinct set of subscriptions."""
     seen: dict[tuple[tuple[str, str], ...], tuple[str, Mapping[str, str]]] = {}
     for client, topics in sorted(members.items()):
         seen.setdefault(tuple(sorted(topics.items())), (client, topics))

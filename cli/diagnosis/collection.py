@@ -1,6 +1,6 @@
-"""Asks all processes of a cluster how they are, for `dledger doctor` and the web console.
+"""Collection of status from all servers of a cluster, for `dledger doctor` and the console.
 
-`cli.diagnosis.checks` judges what comes back.
+`cli.diagnosis.checks` evaluates the result.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ TIMEOUT_S: Final = 2.0
 
 @dataclass(frozen=True, kw_only=True)
 class Examination:
-    """What the processes of a cluster say.
+    """The status reported by a cluster's servers.
 
     Attributes:
-        nameservers: What each knows; None: it does not answer, or not us.
-        replicas: All that are known of.
-        differences: Consumer groups whose members differ.
-        remembered: Broker groups that were registered once.
-        unseen: Why consumer groups could not be looked at, somewhere.
-        unwelcome: Why nameservers did not let us look, by address.
+        nameservers: Each nameserver's routes, or None if it is unreachable or denied the request.
+        replicas: The status of every known replica.
+        differences: Consumer groups whose members have different subscriptions.
+        remembered: Broker groups that have registered in the past.
+        unseen: Errors that prevented checking some consumer groups.
+        unwelcome: Authentication and authorization errors, by nameserver address.
     """
 
     nameservers: Mapping[str, Routes | None]
@@ -47,12 +47,12 @@ class Examination:
 
     @property
     def is_answered(self) -> bool:
-        """Whether a nameserver has told us anything."""
+        """Whether any nameserver returned its routes."""
         return any(routes is not None for routes in self.nameservers.values())
 
     @property
     def refusal(self) -> str:
-        """Why nobody let us look; empty if somebody did, or nobody is there."""
+        """The auth error if all responding nameservers or replicas denied access, or ""."""
         if not self.is_answered:
             return next(iter(self.unwelcome.values()), "")
         refusals = [each.refusal for each in self.replicas if each.refusal]
@@ -60,7 +60,7 @@ class Examination:
         return refusals[0] if is_blind else ""
 
     def findings(self) -> list[Finding]:
-        """Returns what is wrong, and what is right."""
+        """Run all checks and return their findings, including the passed checks."""
         return diagnose(
             self.nameservers,
             self.replicas,
@@ -74,12 +74,12 @@ class Examination:
 async def examine(
     remoting: RemotingClient, nameservers: Sequence[str], planned: Mapping[str, str]
 ) -> Examination:
-    """Asks everybody, each for at most two seconds at a time.
+    """Query all nameservers and replicas, with a timeout of two seconds per request.
 
     Args:
-        remoting: Speaks for whoever looks.
-        nameservers: Their addresses.
-        planned: Broker groups by the addresses of replicas that should be there.
+        remoting: A client with the user's credentials.
+        nameservers: The nameservers' addresses.
+        planned: The broker group of each replica address in the cluster plan.
     """
     asked = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
     answers = dict(zip(nameservers, asked, strict=True))
@@ -108,7 +108,7 @@ async def examine(
 async def _ask(
     remoting: RemotingClient, address: str, code: RequestCode, ext: Ext = None
 ) -> Command | str | None:
-    """Returns an answer, why there is none for us, or None if nobody answers."""
+    """Return the response, the text of an auth error, or None after any other failure."""
     try:
         answer = await remoting.request(address, code, ext, timeout_s=TIMEOUT_S)
         if answer.code == ResponseCode.SUCCESS:
@@ -133,7 +133,7 @@ async def _routes(remoting: RemotingClient, address: str) -> Routes | str | None
 
 
 def _places(known: Mapping[str, Routes | None], planned: Mapping[str, str]) -> dict[str, str]:
-    """Returns the group of each address that a nameserver or the plan knows."""
+    """Map each replica address from the nameservers or the plan to its broker group."""
     places = {
         address: group
         for routes in known.values()
@@ -144,7 +144,7 @@ def _places(known: Mapping[str, Routes | None], planned: Mapping[str, str]) -> d
 
 
 async def _observe_all(remoting: RemotingClient, places: dict[str, str]) -> list[Observation]:
-    """Asks all replicas, and those that these name as members of their group."""
+    """Query the given replicas and any further members that they report."""
     asked: dict[str, Observation] = {}
     while missing := {a: group for a, group in places.items() if a not in asked}:
         found = await asyncio.gather(*(_observe(remoting, g, a) for a, g in missing.items()))
@@ -181,23 +181,23 @@ async def _observe(remoting: RemotingClient, group: str, address: str) -> Observ
 
 
 async def _group_settings(remoting: RemotingClient, address: str) -> dict[str, str]:
-    """Returns the settings of a replica that must be those of its group."""
+    """Return a replica's values for the settings that must match across its broker group."""
     answer = await _ask(remoting, address, RequestCode.GET_BROKER_CONFIG)
     found = read_settings(answer.body) if isinstance(answer, Command) else {}
     if found.get("access.credentials", "None") != "None":
-        found["access.credentials"] = "a file"  # wherever it lies there
+        found["access.credentials"] = "a file"  # the path may differ between hosts
     return {name: text for name, text in found.items() if name in GROUP_SETTINGS}
 
 
 def _members(observation: Observation) -> dict[str, str]:
-    """Returns who belongs to a replica's group, as it says: names by address."""
+    """Return the members that a replica reports for its broker group, as names by address."""
     return {address: name for name, address in member_addresses(observation.table or {}).items()}
 
 
 async def _differences(
     remoting: RemotingClient, leaders: Sequence[str]
 ) -> tuple[dict[str, Members], list[str]]:
-    """Returns the consumer groups whose members differ, and why some could not be looked at."""
+    """Return the consumer groups with inconsistent subscriptions, and any request errors."""
     code = RequestCode.GET_SUBSCRIPTION_DIFFERENCES
     answers = await asyncio.gather(*(_ask(remoting, each, code) for each in leaders))
     found: dict[str, Members] = {}
@@ -211,7 +211,7 @@ async def _differences(
             try:
                 body = decode_differences(answer.body)
             except DLedgerError as error:
-                unseen.append(f"{address} answers strangely: {error}")
+                unseen.append(f"{address} sent an invalid response: {error}")
                 continue
             for group, members in body.groups.items():
                 found[group] = {member.client_id: member.topics for member in members}

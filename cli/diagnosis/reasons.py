@@ -1,6 +1,6 @@
-"""Why a message is not consumed, in words. Pure: what the cluster says goes in, reasons come out.
+"""Explanations of why a message has not been consumed. No I/O.
 
-`dledger consumer why`, `dledger message explain` and the web console all ask here.
+Used by `dledger consumer why`, `dledger message explain` and the web console.
 """
 
 from __future__ import annotations
@@ -24,32 +24,32 @@ if TYPE_CHECKING:
     from dledger.remoting.bodies.admin import ProcessQueueInfo
     from dledger.remoting.bodies.backlogs import QueueBacklog, RunOut, TimerInfo
 
-# What takes longer than this deserves a look.
+# A message that waits or is processed for longer than this counts as stuck.
 LONG_MS: Final = 60_000
 SILENT_MS: Final = 45_000  # heartbeats come every 30 s
 
 
 class State(Enum):
-    """How bad it is that a message is not consumed."""
+    """The consumption state of a message."""
 
     DONE = "done"
-    MOVING = "moving"  # somebody works on it
-    WAITING = "waiting"  # for a time that is known
-    STUCK = "stuck"  # it will stay like this unless somebody does something
+    MOVING = "moving"  # a consumer is processing it
+    WAITING = "waiting"  # until a known time
+    STUCK = "stuck"  # needs intervention
 
 
 class At(int):
-    """A moment in ms since the epoch; whoever shows a reason writes it as its reader wants it."""
+    """A timestamp in ms since the epoch, which the caller formats for display."""
 
 
 @dataclass(frozen=True)
 class Reason:
-    """Why a message, or the next one of a queue, is where it is.
+    """An explanation of the state of a message, or of a queue's next message.
 
     Attributes:
-        state: How bad it is.
-        text: In words, with the names of `fields` in braces.
-        fields: Users' texts, numbers and moments (`At`) in it.
+        state: The consumption state.
+        text: A format string with placeholders for `fields`.
+        fields: The values to insert: user-supplied strings, numbers and timestamps (`At`).
     """
 
     state: State
@@ -57,12 +57,12 @@ class Reason:
     fields: Mapping[str, object] = field(default_factory=dict)
 
     def pieces(self) -> Iterator[tuple[str, object]]:
-        """Yields what to write, in order: words, each with the value that follows it or None."""
+        """Yield (literal text, following value or None) pairs in order."""
         for words, name, _, _ in string.Formatter().parse(self.text):
             yield words, None if name is None else self.fields[name]
 
     def say(self, moment: Callable[[int], str]) -> str:
-        """Returns it as one text; `moment` writes times."""
+        """Return the explanation as plain text, formatting timestamps with `moment`."""
         parts = []
         for words, value in self.pieces():
             parts.append(words)
@@ -73,14 +73,14 @@ class Reason:
 
 @dataclass(frozen=True)
 class _Holder:
-    """A member that holds a queue, and what it says of it."""
+    """The consumer assigned to a queue, and its reported state of that queue."""
 
     client_id: str
     info: ProcessQueueInfo
 
 
 class Reasons:
-    """Judges one consumer group."""
+    """The source of explanations for one consumer group, based on its status."""
 
     def __init__(self, standing: GroupStanding) -> None:
         self._standing = standing
@@ -101,18 +101,18 @@ class Reasons:
 
     @property
     def now_ms(self) -> int:
-        """The cluster's wall clock."""
+        """The cluster's wall clock time."""
         return self._now_ms
 
     def owner(self, broker_name: str, queue: QueueBacklog) -> str:
-        """Returns the member that reads a queue, empty if none is known."""
+        """Return the id of the client that consumes a queue, or "" if it is unknown."""
         holder = self._holders.get(MessageQueue(queue.topic, broker_name, queue.queue_id))
         if holder is not None:
             return holder.client_id
         return queue.out[0].client_id if queue.out else ""
 
     def of_queue(self, broker_name: str, queue: QueueBacklog) -> Reason:
-        """Returns why the next message of a queue is not consumed."""
+        """Explain why a queue's next message has not been consumed."""
         at = max(queue.offset, queue.offset_min)
         if at >= queue.offset_max:
             return Reason(State.DONE, "nothing waits")
@@ -128,7 +128,7 @@ class Reasons:
         return self._unowned(queue)
 
     def of_message(self, message: ReceivedMessage, view: GroupView) -> Reason:
-        """Returns what became of a message in this group, and why it got no further."""
+        """Explain the state of a message in this consumer group."""
         if view.dead_letters:
             letter = view.dead_letters[-1]
             said = dead_letter(view.group, letter).reason
@@ -159,11 +159,11 @@ class Reasons:
         return Reason(cause.state, text, {**cause.fields, "before": f"{before:,}"})
 
     def of_retry(self, timer: TimerInfo) -> Reason:
-        """Returns why a message that failed is not consumed again yet."""
+        """Explain why a failed message has not been redelivered yet."""
         text = f"failed {_times(timer.reconsume_times)}, and comes again at {{due}}"
         return Reason(State.WAITING, text, {"due": At(timer.deliver_ms)})
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- private ------------------------------------------------------------------------------
 
     def _popped(self, run: RunOut) -> Reason:
         is_long = self._now_ms - run.since_ms > LONG_MS
@@ -243,7 +243,7 @@ class Reasons:
 
 
 def moment(timestamp_ms: int) -> str:
-    """Returns a time as people on this machine read it."""
+    """Format a timestamp in the local time zone."""
     at = datetime.datetime.fromtimestamp(timestamp_ms / 1000, datetime.UTC).astimezone()
     return at.isoformat(sep=" ", timespec="seconds")
 

@@ -1,8 +1,9 @@
-"""The web console: from "something is stuck" to the reason in three clicks.
+"""The web console, for finding out why messages are stuck and fixing the cause.
 
-A process of its own. People log in as users of the cluster, and whatever they ask is asked in their
-name, so that the brokers' rights decide. `app` puts the parts together; `viewer` asks the cluster,
-once for all open pages of a user; `overview` and `cli.diagnosis.reasons` judge what comes back;
-`pages` shows
-it.
+The console runs as a separate process. People log in as users of the cluster. Every request carries
+their credentials, so the brokers enforce their permissions.
+
+`app` assembles the application. `cluster_poller` polls the cluster once for all of a user's open
+pages. `overview` and `cli.diagnosis` evaluate the results, `pages` renders them, and `actions`
+makes changes.
 """

@@ -1,4 +1,4 @@
-"""Puts the pages together into one application."""
+"""The console's Starlette application and its routes."""
 
 from __future__ import annotations
 
@@ -23,12 +23,7 @@ HERE = Path(__file__).parent
 
 
 def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starlette:
-    """Returns the application.
-
-    Args:
-        console: What the pages share.
-        hosts, scheme: As `Guard`.
-    """
+    """Build the application. See `SecurityMiddleware` for `hosts` and `scheme`."""
 
     @asynccontextmanager
     async def life(_app: Starlette) -> AsyncIterator[None]:

@@ -1,4 +1,4 @@
-"""The last hour as lines. Pure: samples go in, points of an SVG come out."""
+"""Line charts of the last hour: converts samples into SVG points. No I/O."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 HOUR_MS: Final = 3_600_000
-EVERY_MS: Final = 10_000  # between two samples
+EVERY_MS: Final = 10_000  # sampling interval
 WIDTH, HEIGHT = 600, 120
-GAP_MS: Final = 120_000  # a line ends where nobody has looked for so long
+GAP_MS: Final = 120_000  # a longer gap between samples breaks the line
 _STEPS: Final = (1, 2, 5, 10)
 
 
 class Sample(NamedTuple):
-    """What passed through the cluster at a moment; messages a second, and ms for a send."""
+    """The cluster's throughput in messages per second and its send latency at one time."""
 
     at_ms: int
     sends: float
@@ -30,23 +30,23 @@ class History:
         self._samples: deque[Sample] = deque(maxlen=HOUR_MS // EVERY_MS)
 
     def add(self, sample: Sample) -> None:
-        """Takes a sample, unless the last one is fresh."""
+        """Add a sample, unless the previous sample is too recent."""
         if not self._samples or sample.at_ms - self._samples[-1].at_ms >= EVERY_MS - 1000:
             self._samples.append(sample)
 
     def since(self, now_ms: int) -> list[Sample]:
-        """Returns the samples of the last hour, oldest first."""
+        """Return the samples of the last hour, oldest first."""
         return [sample for sample in self._samples if sample.at_ms > now_ms - HOUR_MS]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Line:
-    """One line of a chart.
+    """One series of a chart.
 
     Attributes:
-        name: What it shows.
-        now: Its newest value.
-        parts: Points of the SVG's polylines.
+        name: The label.
+        now: The latest value.
+        parts: The `points` attribute of each SVG polyline.
     """
 
     name: str
@@ -65,7 +65,7 @@ class Chart:
 
 
 def charts(samples: Sequence[Sample], now_ms: int) -> list[Chart]:
-    """Returns what passed through in the last hour, and how long sends took."""
+    """Return the throughput and send latency charts for the last hour."""
     if not samples:
         return []
 
@@ -80,7 +80,7 @@ def charts(samples: Sequence[Sample], now_ms: int) -> list[Chart]:
     sent = [(sample.at_ms, sample.sends) for sample in samples]
     read = [(sample.at_ms, sample.reads) for sample in samples]
     shown = [chart("Messages a second", "", {"sent": sent, "read": read})]
-    # Where nothing was sent there is no time for a send, not one of zero.
+    # Without sends, the latency is undefined rather than zero.
     took = [(sample.at_ms, sample.latency_ms) for sample in samples if sample.sends]
     if took:
         shown.append(chart("Time for a send", "ms", {"on average": took}))
@@ -88,7 +88,7 @@ def charts(samples: Sequence[Sample], now_ms: int) -> list[Chart]:
 
 
 def round_up(value: float) -> float:
-    """Returns the next of 1, 2, 5, 10, 20, … that is not lower."""
+    """Round up to the next of 1, 2, 5, 10, 20, and so on."""
     size = 1.0
     while size * 10 < value:
         size *= 10

@@ -1,7 +1,8 @@
-"""Asks the cluster in one user's name: once for all of his pages, and only while he has some open.
+"""Per-user polling of the cluster's status, shared by all of that user's open pages.
 
-A page that wants the newest figures gets what the last look found. Looks are far enough apart that
-they cost a broker next to nothing, however long each takes and however many pages are open.
+Pages read the result of the latest poll. The interval grows with the duration of a poll, so the
+load on the brokers stays negligible however many pages are open. Without open pages, only the chart
+history is sampled.
 """
 
 from __future__ import annotations
@@ -43,9 +44,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LOOK_EVERY_S: Final = 4.0
-SHARE: Final = 100  # a look that took a second is followed by so many seconds without one
+SHARE: Final = 100  # the pause after a poll is this multiple of its duration
 PAUSE_MAX_S: Final = 60.0
-UNWATCHED_S: Final = 15.0  # without a page, until looking becomes rare
+UNWATCHED_S: Final = 15.0  # polling slows down after this long without a page request
 SAMPLE_EVERY_S: Final = 30.0
 FRESH_S: Final = 10.0
 FIRST_S: Final = 8.0
@@ -55,11 +56,11 @@ RECHECK_S: Final = 4.0
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
-    """Where the cluster is.
+    """The addresses of a cluster.
 
     Attributes:
-        nameservers: Their addresses.
-        planned: Broker groups by the addresses of the replicas that should be there.
+        nameservers: The nameservers' addresses.
+        planned: The broker group of each replica address in the cluster plan.
     """
 
     nameservers: Sequence[str]
@@ -67,19 +68,19 @@ class Cluster:
 
 
 class Viewer:
-    """One user's questions. Belongs to the loop on which it is first used.
+    """One user's clients and status poller. Bound to the event loop that first uses it.
 
     Attributes:
-        name: The user; empty: nobody, in a cluster that asks for nobody.
-        admin: For what a page wants to know beyond the overview.
-        history: What passed through the cluster in the last hour.
+        name: The user name, or "" for anonymous access.
+        admin: The admin client, for data that is not in the overview.
+        history: The last hour's throughput and latency samples.
     """
 
     def __init__(self, cluster: Cluster, credentials: Credentials | None = None) -> None:
         self.name = "" if credentials is None else credentials.access_key
         self._credentials = credentials
         self._cluster = cluster
-        # Never whom the console's own environment names: who looks decides.
+        # Use only the logged-in user's credentials, never those in the console's environment.
         self._remoting = RemotingClient(
             tls=client_tls(), credentials=None if credentials is None else lambda: credentials
         )
@@ -97,7 +98,7 @@ class Viewer:
         self.history = History()
         self._looking: asyncio.Task[None] | None = None
         self._looked = asyncio.Event()
-        self._wanted = asyncio.Event()  # somebody looks again
+        self._wanted = asyncio.Event()  # set when page requests resume
         self._rechecking = asyncio.Lock()
         self._recheck_at_s = 0.0
         self._is_revoked = False
@@ -106,7 +107,7 @@ class Viewer:
         return f"<Viewer {self.name or 'nobody'}>"
 
     def is_of(self, credentials: Credentials) -> bool:
-        """Whether it speaks for a user, who proves that it is he."""
+        """Return whether `credentials` match this user's name and secret."""
         own = self._credentials
         return (
             own is not None
@@ -115,11 +116,11 @@ class Viewer:
         )
 
     async def start(self) -> None:
-        """Makes it ready."""
+        """Start the admin client."""
         await self.admin.start()
 
     async def close(self) -> None:
-        """Disconnects."""
+        """Stop polling and close the connections."""
         if self._looking is not None:
             self._looking.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -128,27 +129,27 @@ class Viewer:
         await self._remoting.close()
 
     async def authenticate(self) -> None:
-        """Returns only if a broker has accepted the user just now.
+        """Verify the credentials with a new request to a broker.
 
-        Connecting proves nothing: nameservers check a login only with the first request, if at
-        all, and an open connection outlives its user.
+        A successful connection proves nothing: nameservers check a login only on the first request,
+        if at all, and a connection stays open after its user is deleted.
 
         Raises:
             NotAdmittedError: The user is unknown or disabled, or the secret is wrong.
-            DLedgerError: No broker could be asked.
+            DLedgerError: No broker was reachable.
         """
         response = await self._ask_any(self._cluster.nameservers, Code.GET_BROKER_CLUSTER_INFO)
         groups = decode_cluster_info(response.body).brokers.values()
-        # Leaders (id 0) first: a follower may not have applied the latest change of users.
+        # Try leaders (id 0) first: a follower may not have applied the latest user change.
         replicas = sorted(pair for group in groups for pair in group.addresses.items())
         addresses = [address for _, address in replicas]
         await self._ask_any(addresses, Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)
 
     async def is_revoked(self) -> bool:
-        """Whether the cluster now refuses the user. Asks at most every `RECHECK_S` seconds.
+        """Return whether the cluster now rejects the user. Cached for `RECHECK_S` seconds.
 
-        An unreachable cluster revokes nobody: the console is needed most then, and servers still
-        check each request.
+        An unreachable cluster does not end sessions. The console is needed most during an outage,
+        and the servers still authorize each request.
         """
         loop = asyncio.get_running_loop()
         async with self._rechecking:
@@ -158,16 +159,16 @@ class Viewer:
                 except NotAdmittedError:
                     self._is_revoked = True
                 except DLedgerError as error:
-                    logger.debug("user %s could not be checked again: %s", self.name, error)
+                    logger.debug("cannot revalidate user %s: %s", self.name, error)
                 self._recheck_at_s = loop.time() + RECHECK_S
         return self._is_revoked
 
     async def _ask_any(self, addresses: Sequence[str], code: Code) -> Command:
-        """Returns the response of the first server that accepts a request open to any user.
+        """Send a request that any user may send to each address, and return the first success.
 
         Raises:
-            NotAdmittedError: A server refused the user first.
-            DLedgerError: No server accepted or refused.
+            NotAdmittedError: A server rejected the user before any succeeded.
+            DLedgerError: All servers failed for other reasons.
         """
         failure: DLedgerError = ConnectFailedError("no broker is registered to check the login")
         for address in addresses:
@@ -186,14 +187,14 @@ class Viewer:
         raise failure
 
     async def overview(self) -> Overview:
-        """Returns what the newest look has found; waits for one if the last was long ago."""
+        """Return the latest overview, waiting for a new poll if it is stale."""
         loop = asyncio.get_running_loop()
         if loop.time() - self._asked_s > UNWATCHED_S:
             self._wanted.set()
         self._asked_s = loop.time()
         if self._looking is None or self._looking.done():
             self._looked.clear()
-            self._looking = start_task(self._look_on(), f"look as {self.name or 'nobody'}")
+            self._looking = start_task(self._look_on(), f"poll as {self.name or 'anonymous'}")
         if self._newest is None or loop.time() - self._looked_s > max(FRESH_S, self._pause_s * 2):
             self._looked.clear()
             with contextlib.suppress(TimeoutError):
@@ -204,7 +205,7 @@ class Viewer:
         return self._newest
 
     def look_soon(self) -> None:
-        """Has the next page wait for a new look: something was changed."""
+        """Invalidate the overview after a change, so that the next page waits for a new poll."""
         self._looked.clear()
         if self._looking is not None:
             self._looking.cancel()
@@ -212,14 +213,14 @@ class Viewer:
         self._looked_s = float("-inf")
 
     async def _look_on(self) -> None:
-        """Looks often while pages are open, and else only so that charts have a past."""
+        """Poll frequently while pages are open, and otherwise only sample for the charts."""
         loop = asyncio.get_running_loop()
         while True:
             self._wanted.clear()
             began = loop.time()
             is_watched = began - self._asked_s < UNWATCHED_S
             if not is_watched and self._newest is not None and self._newest.is_closed:
-                return  # nobody learns anything here, and each question is an entry in audit logs
+                return  # access is denied, and each attempt would add to the audit logs
             try:
                 if is_watched:
                     self._newest = await self._look()
@@ -230,7 +231,7 @@ class Viewer:
                     examination = await examine(self._remoting, nameservers, planned)
                     self._note(make_overview(_now_ms(), examination, {}, {}))
             except DLedgerError as error:
-                logger.warning("the cluster could not be looked at: %s", error)
+                logger.warning("cannot poll the cluster: %s", error)
                 await asyncio.sleep(1.0)
                 continue
             took_s = loop.time() - began
@@ -240,7 +241,7 @@ class Viewer:
                     await self._wanted.wait()
 
     def _note(self, overview: Overview) -> None:
-        """Adds a sample to the history."""
+        """Add a sample to the history."""
         replicas = [replica for rows in overview.brokers.values() for replica in rows]
         leaders = [replica for replica in replicas if replica.role == "leader"]
         sends = sum(leader.sends for leader in leaders)
@@ -260,7 +261,7 @@ class Viewer:
         return overview
 
     async def _backlogs(self) -> tuple[Mapping[str, Backlogs], Mapping[str, str], str]:
-        """Returns how far groups are, by broker group; which of these are missing; why all are."""
+        """Return (backlogs by broker group, errors by broker group, overall error or "")."""
         try:
             missing = await self.admin.look()
             parts = await self.admin.waiting().backlogs()

@@ -1,4 +1,4 @@
-"""What all pages share: who is looking, and how a page is made of a template."""
+"""The state shared by all pages: authentication, sessions and template rendering."""
 
 from __future__ import annotations
 
@@ -37,28 +37,29 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-FORM_BYTES_MAX: Final = 8 * 1024 * 1024  # a message that is sent again, encoded
+FORM_BYTES_MAX: Final = 8 * 1024 * 1024  # enough for a URL-encoded message body
 FAILED_LOGIN_DELAY_S: Final = 1.0
-REFRESH: Final = "x-refresh"  # the page asks by itself
-# What was asked for is not there, as we say it and as brokers do.
+REFRESH: Final = "x-refresh"  # header that marks an automatic refresh
+# The "not found" errors of the client, and the matching broker response codes.
 _ABSENT: Final = (NotFoundError, GroupNotFoundError, TopicNotFoundError, RouteNotFoundError)
 _ABSENT_CODES: Final = {error.response_code for error in _ABSENT[:3]}
 Page = Callable[["Console", Request, Session], Awaitable[Response]]
 
 
 class Console:
-    """The console's state: sessions, and a viewer for each user."""
+    """The console's state: the sessions and one cluster connection per user."""
 
     def __init__(
         self, cluster: Cluster, *, cookie: str, is_secure: bool, needs_users: bool = False
     ) -> None:
-        """Connects to nobody yet.
+        """Initialize the console without connecting.
 
         Args:
-            cluster: Where the cluster is.
-            cookie: Its name; consoles on other ports of a host see each other's.
-            is_secure: Whether browsers speak TLS with us.
-            needs_users: Show nothing of a cluster that asks for no users: strangers may come.
+            cluster: The cluster's addresses.
+            cookie: The session cookie's name. It must differ between consoles on one host, because
+                cookies are shared across ports.
+            is_secure: Whether the console serves HTTPS.
+            needs_users: Never allow anonymous access, even if the cluster has no users.
         """
         self.cluster = cluster
         self.sessions = Sessions(time.monotonic)
@@ -68,7 +69,7 @@ class Console:
         self._first: asyncio.Task[Overview] | None = None
         self._nobody: Viewer | None = None
         self._viewers: set[Viewer] = set()
-        self._log_ins = asyncio.Lock()  # one after the other: who guesses has to wait
+        self._log_ins = asyncio.Lock()  # serializes logins to slow down guessing
         self._templates = Environment(
             loader=FileSystemLoader(Path(__file__).parent / "templates"),
             autoescape=True,
@@ -81,12 +82,12 @@ class Console:
         self._templates.globals["link"] = formatting.link
 
     async def start(self) -> None:
-        """Begins to look at the cluster, so that the first page need not wait for it."""
-        self._first = start_task((await self._look_as_nobody()).overview(), "first look")
+        """Start polling the cluster, so that the first page loads without waiting."""
+        self._first = start_task((await self._look_as_nobody()).overview(), "first poll")
         self._first.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     async def close(self) -> None:
-        """Disconnects everybody."""
+        """Close all connections to the cluster."""
         if self._first is not None:
             self._first.cancel()
         viewers, self._viewers = self._viewers, set()
@@ -94,10 +95,10 @@ class Console:
             viewers.add(self._nobody)
         await asyncio.gather(*(viewer.close() for viewer in viewers))
 
-    # --- who looks ----------------------------------------------------------------------------
+    # --- authentication -----------------------------------------------------------------------
 
     async def visitor(self, request: Request) -> Session | None:
-        """Returns whose browser asks; None if he has to log in first."""
+        """Return a request's session, or None if a login is required."""
         is_person = REFRESH not in request.headers
         session = self.sessions.find(request.cookies.get(self._cookie, ""), is_person=is_person)
         if session is not None and session.viewer is not self._nobody:
@@ -109,7 +110,7 @@ class Console:
         if session is not None:
             if not await self._asks_for_users():
                 return session
-            self.sessions.end(session)  # the cluster has got users since
+            self.sessions.end(session)  # the cluster now requires a login
         if self._needs_users:
             return None
         if await self._asks_for_users():
@@ -117,14 +118,14 @@ class Console:
         return self.sessions.open(await self._look_as_nobody())
 
     async def log_in(self, credentials: Credentials) -> Session:
-        """Returns a session of a user whom the cluster knows.
+        """Authenticate a user against the cluster and return a new session.
 
         Raises:
-            NotAdmittedError: It does not, or the secret is wrong.
-            DLedgerError: Nobody could be asked.
+            NotAdmittedError: The user is unknown, or the secret is wrong.
+            DLedgerError: No server could verify the login.
         """
         async with self._log_ins:
-            if not await self._asks_for_users():  # it would accept any name and secret
+            if not await self._asks_for_users():  # the cluster would accept any credentials
                 raise NotAdmittedError("this cluster has no users yet, or cannot be reached")
             await self._sweep()
             viewer = Viewer(self.cluster, credentials)
@@ -145,12 +146,12 @@ class Console:
             return session
 
     async def log_out(self, session: Session) -> None:
-        """Ends a session, and the connections of a user who has no other."""
+        """End a session, and close the user's connections if it was the last."""
         self.sessions.end(session)
         await self._sweep()
 
     async def _sweep(self) -> None:
-        """Disconnects users whose sessions have all ended."""
+        """Close the connections of users without a session."""
         unused = self._viewers - self.sessions.viewers()
         self._viewers -= unused
         await asyncio.gather(*(viewer.close() for viewer in unused))
@@ -167,7 +168,7 @@ class Console:
     # --- pages --------------------------------------------------------------------------------
 
     def page(self, show: Page) -> Callable[[Request], Awaitable[Response]]:
-        """Returns the endpoint of a page: for who is logged in, and with errors in words."""
+        """Wrap a page handler with the login check, the CSRF check and error pages."""
 
         async def endpoint(request: Request) -> Response:
             session: Session | None = None
@@ -181,7 +182,7 @@ class Console:
             except NotAdmittedError as error:
                 if session is None or not session.viewer.name:
                     return self._failed(request, session, error)
-                await self.log_out(session)  # the user is gone, or has another secret
+                await self.log_out(session)  # the user was deleted or the secret has changed
                 return self._to_log_in(request)
             except (DLedgerError, TimeoutError) as error:
                 response = self._failed(request, session, error)
@@ -192,13 +193,13 @@ class Console:
         return endpoint
 
     def set_cookie(self, response: Response, session: Session) -> None:
-        """Has the browser name its session from now on."""
+        """Set the session cookie."""
         response.set_cookie(
             self._cookie, session.id, httponly=True, samesite="strict", secure=self._is_secure
         )
 
     def drop_cookie(self, response: Response) -> None:
-        """Has the browser forget its session."""
+        """Delete the session cookie."""
         response.delete_cookie(self._cookie)
 
     def render(
@@ -210,12 +211,12 @@ class Console:
         status: int = 200,
         **values: Any,
     ) -> Response:
-        """Returns a page."""
-        said = ""
+        """Render a template as an HTML response."""
+        flash = ""
         if session is not None and REFRESH not in request.headers:
-            said, session.said = session.said, ""
+            flash, session.flash = session.flash, ""
         text = self._templates.get_template(template).render(
-            said=said,
+            flash=flash,
             path=request.url.path,
             query=request.query_params.get("q", ""),
             user="" if session is None else session.viewer.name,
@@ -244,7 +245,7 @@ class Console:
         elif isinstance(error, _ABSENT) or getattr(error, "code", None) in _ABSENT_CODES:
             status, title = 404, "Not found"
         elif isinstance(error, InvalidParameterError):
-            status, title = 400, "There can be no such thing"
+            status, title = 400, "Invalid request"
         elif isinstance(error, BrokerResponseError):
             status, title = 502, "The cluster refuses"
         text = error.remark if isinstance(error, BrokerResponseError) else str(error)
@@ -254,10 +255,10 @@ class Console:
 
 
 async def form(request: Request) -> Mapping[str, str]:
-    """Returns the fields of a form, each once. May be asked again.
+    """Parse a URL-encoded form, keeping the last value of each field. The result is cached.
 
     Raises:
-        HTTPException: It is too large.
+        HTTPException: The form exceeds `FORM_BYTES_MAX`.
     """
     size = 0
     if not hasattr(request.state, "fields"):

@@ -1,4 +1,4 @@
-"""How pages write things: ages, numbers, moments, reasons. Users' text is escaped, always. Pure."""
+"""Template filters and formatting helpers. User-supplied text is always escaped. No I/O."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dledger.errors import InvalidParameterError
 
 HEX_ROW: Final = 16
 _SIZES: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
-# Shapes beside the words: nobody has to tell colours apart.
+# Each state has a shape, so that it is not indicated by colour alone.
 MARKS: Final = {State.DONE: "✓", State.MOVING: "▸", State.WAITING: "◷", State.STUCK: "■"}
 WORDS: Final = {
     State.DONE: "done",
@@ -27,18 +27,18 @@ WORDS: Final = {
 
 
 def age(milliseconds: float) -> str:
-    """Returns a length of time in its two largest units: `2 d 5 h`."""
+    """Format a duration in its two largest units, such as `2 d 5 h`."""
     return duration(milliseconds / 1000) or ""
 
 
 def count(number: float) -> str:
-    """Returns a number with its thousands apart."""
+    """Format a number with thousands separators."""
     number = round(number, 1)
     return f"{number:,.0f}" if number >= 10 or number == int(number) else f"{number:,.1f}"
 
 
 def size(number: float) -> str:
-    """Returns a number of bytes as people say it."""
+    """Format a byte count in binary units."""
     for unit in _SIZES:
         if number < 1024 or unit == _SIZES[-1]:
             return f"{number:.0f} {unit}" if unit == "bytes" else f"{number:.1f} {unit}"
@@ -47,7 +47,7 @@ def size(number: float) -> str:
 
 
 def moment(milliseconds: int) -> Markup:
-    """Returns a time; the page's script writes it in the reader's zone."""
+    """Format a timestamp as a `<time>` element, which the page's script shows in local time."""
     if milliseconds <= 0:
         return Markup("-")
     try:
@@ -60,20 +60,22 @@ def moment(milliseconds: int) -> Markup:
 
 
 def moment_ms(text: str) -> int | None:
-    """Returns the time in a form's field, in UTC as browsers send it; None if it is empty."""
+    """Parse a form's time field into ms since the epoch, defaulting to UTC. None if empty."""
     if not text:
         return None
     try:
         at = datetime.datetime.fromisoformat(text)
     except ValueError:
-        raise InvalidParameterError(f"{text!r} is no time") from None
+        raise InvalidParameterError(
+            f"invalid time {text!r}: expected ISO 8601, such as 2026-01-31T12:00"
+        ) from None
     if at.tzinfo is None:
         at = at.replace(tzinfo=datetime.UTC)
     return max(0, int(at.timestamp() * 1000))
 
 
 def reason(why: Reason) -> Markup:
-    """Returns a reason; what users wrote stands out and stays text."""
+    """Format an explanation as HTML, with its values escaped and highlighted."""
     parts: list[Markup] = []
     for words, value in why.pieces():
         parts.append(escape(words))
@@ -85,19 +87,19 @@ def reason(why: Reason) -> Markup:
 
 
 def state(of: State, word: str = "") -> Markup:
-    """Returns a state as a word, by default its own, with a shape."""
+    """Format a state as a badge with a shape and a label, by default the state's name."""
     text = Markup('<span class="state {}"><i aria-hidden="true">{}</i>{}</span>')
     return text.format(WORDS[of], MARKS[of], word or WORDS[of])
 
 
 def link(path: str, **fields: object) -> str:
-    """Returns an address of ours; what is None or empty is left out."""
+    """Build a console URL, omitting query parameters that are None or empty."""
     given = {name: value for name, value in fields.items() if value not in (None, "")}
     return f"{path}?{urlencode(given)}" if given else path
 
 
 def body_views(body: bytes) -> Mapping[str, str]:
-    """Returns a body as people may want to read it: as JSON, as text if it is one, in hex."""
+    """Return the applicable renderings of a message body: JSON, text and hex."""
     views: dict[str, str] = {}
     try:
         text = body.decode()
@@ -116,7 +118,7 @@ def body_views(body: bytes) -> Mapping[str, str]:
 
 
 def hex_dump(body: bytes) -> str:
-    """Returns bytes in hexadecimal, with what can be read beside them."""
+    """Format bytes as a hex dump with an ASCII column."""
     lines = []
     for start in range(0, len(body), HEX_ROW):
         part = body[start : start + HEX_ROW]

@@ -1,9 +1,9 @@
-"""What every request must be before a page sees it, and what every answer says to the browser.
+"""Security middleware: validates request headers and adds security headers to responses.
 
-* Another site whose name leads to this address (DNS rebinding) names itself in `Host`: refused.
-* Another site that sends a form here names itself in `Origin`: refused. Each form also carries its
-  session's token, which `pages` checks.
-* No answer lets the browser run, load or send anything that does not come from here.
+* An unknown `Host` is rejected, which prevents DNS rebinding.
+* A form with a foreign `Origin` is rejected, which prevents cross-site request forgery. Each form
+  also carries a CSRF token, which `context.Console` checks.
+* The content security policy restricts scripts, resources and form targets to the console.
 """
 
 from __future__ import annotations
@@ -41,22 +41,22 @@ _SAFE: Final = frozenset({"GET", "HEAD"})
 
 
 class Guard:
-    """Middleware around all pages."""
+    """ASGI middleware that applies these checks and headers to every HTTP request."""
 
     def __init__(self, app: ASGIApp, *, hosts: Collection[str], scheme: str) -> None:
-        """Takes what is allowed.
+        """Wrap an application.
 
         Args:
-            app: The pages.
-            hosts: Names and addresses under which browsers reach the console, without port.
-            scheme: `http` or `https`, as browsers see it.
+            app: The ASGI application.
+            hosts: The host names and addresses that browsers may use, without ports.
+            scheme: The scheme that the console serves, `http` or `https`.
         """
         self._app = app
         self._hosts = frozenset(host.lower() for host in hosts)
         self._scheme = scheme
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Refuses, or passes on and adds headers to the answer."""
+        """Reject or forward a request, and add the security headers to the response."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -74,12 +74,13 @@ class Guard:
         await app(scope, receive, answer)
 
     def _refusal(self, method: str, headers: Headers) -> str:
-        """Returns why a request is refused, empty if it is not."""
+        """Return the reason to reject a request, or "" to accept it."""
         host = headers.get("host", "")
         if not is_known(host, self._hosts):
             return (
-                "This console does not know itself under the name that your browser uses.\n"
-                "If the name is right, start it with: dledger console --name NAME\n"
+                "The host name in your browser's address is not allowed for this "
+                "console.\nIf the name is right, start it with: dledger console "
+                "--name NAME\n"
             )
         if method in _SAFE:
             return ""
@@ -89,12 +90,12 @@ class Guard:
 
     @property
     def _schemes(self) -> tuple[str, ...]:
-        # Before us there may be a proxy that speaks TLS.
+        # A reverse proxy may terminate TLS in front of the console.
         return ("https",) if self._scheme == "https" else ("http", "https")
 
 
 def is_known(host: str, known: Collection[str]) -> bool:
-    """Whether a `Host` header names one of some hosts, whatever its port."""
+    """Return whether a `Host` header matches one of `known`, ignoring the port."""
     place = split_address(host)
     name = place[0] if place is not None else host.strip("[]")
     return name.lower() in known

@@ -1,4 +1,4 @@
-"""The start page's facts, made from what the cluster says. Pure."""
+"""The start page's data, computed from the cluster's status. No I/O."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ PERCENT: Final = 100
 
 @dataclass(frozen=True, kw_only=True)
 class GroupRow:
-    """A consumer group in all broker groups.
+    """A consumer group's figures, summed over all broker groups.
 
     Attributes:
-        name: The group.
-        behind, in_hand: Messages not consumed, and of these given out.
-        retries, dead_letters: Messages that failed: due again, and given up.
-        since_ms: When the oldest message was stored that it has not consumed; 0: there is none.
-        topic: Where that one is.
-        members: Clients online.
-        now_ms: The clock by which `since_ms` is old.
+        name: The consumer group's name.
+        behind, in_hand: The number of unconsumed messages, and how many of them are unacked.
+        retries, dead_letters: The number of messages awaiting redelivery, and of dead letters.
+        since_ms: The store time of the oldest unconsumed message, or 0 if there is none.
+        topic: The topic of that message.
+        members: The number of online consumers.
+        now_ms: The current time on the broker that reported `since_ms`.
     """
 
     name: str
@@ -42,12 +42,12 @@ class GroupRow:
 
     @property
     def age_ms(self) -> int:
-        """For how long its oldest message has waited."""
+        """The age of the oldest unconsumed message."""
         return max(0, self.now_ms - self.since_ms) if self.since_ms else 0
 
     @property
     def state(self) -> State:
-        """How it is doing, as far as these figures tell."""
+        """The consumption state, estimated from these figures alone."""
         if not self.since_ms:
             return State.WAITING if self.dead_letters or self.retries else State.DONE
         if not self.members or self.age_ms > LONG_MS:
@@ -56,7 +56,7 @@ class GroupRow:
 
     @property
     def cause(self) -> str:
-        """What is known without a closer look."""
+        """A short explanation of `state`."""
         if not self.since_ms:
             failed = f"{self.retries:,} failed, due again" if self.retries else ""
             letters = f"{self.dead_letters:,} dead letter{'s' if self.dead_letters > 1 else ''}"
@@ -70,14 +70,14 @@ class GroupRow:
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaRow:
-    """One replica.
+    """A replica's figures.
 
     Attributes:
         role: `leader`, `follower`, `candidate`, `silent` or `refused`.
-        disk: Used share of its disk in percent; None: not known.
-        behind: Entries of its group that it has not applied.
-        sends, reads: Messages a second, over the last minute.
-        latency_ms: Of sends, likewise.
+        disk: Disk usage in percent, or None if it is unknown.
+        behind: The number of committed entries that the replica has not applied.
+        sends, reads: Messages per second over the last minute.
+        latency_ms: Send latency over the last minute.
     """
 
     name: str
@@ -93,23 +93,23 @@ class ReplicaRow:
 
     @property
     def is_well(self) -> bool:
-        """Whether it leads or follows."""
+        """Whether the replica is a leader or a follower."""
         return self.role in ("leader", "follower")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Overview:
-    """Everything on the start page.
+    """The data shown on the start page.
 
     Attributes:
-        at_ms: When the cluster was asked.
-        findings: What was looked at, the worst first.
-        groups: Consumer groups, those first whose oldest message waits longest.
-        brokers: Replicas by broker group.
-        missing: Broker groups whose part of `groups` is missing, each with the reason.
-        refusal: Why consumer groups could not be looked at at all.
-        timers: Messages that wait for their time.
-        is_closed: The cluster wants to know who looks.
+        at_ms: The time of the poll.
+        findings: The health check results, most severe first.
+        groups: The consumer groups, ordered by their oldest unconsumed message.
+        brokers: The replicas of each broker group.
+        missing: The error for each broker group whose data is missing from `groups`.
+        refusal: The error if no consumer group data could be fetched.
+        timers: The number of pending delayed messages.
+        is_closed: Whether the cluster denied access, and therefore requires a login.
     """
 
     at_ms: int
@@ -122,22 +122,22 @@ class Overview:
     is_closed: bool = False
 
     def of_level(self, level: Level) -> list[Finding]:
-        """Returns the findings that are so bad."""
+        """Return the findings of one severity."""
         return [finding for finding in self.findings if finding.level is level]
 
     @property
     def problems(self) -> list[Finding]:
-        """What does not work, or would not survive the next failure."""
+        """The findings about failures or a lack of redundancy."""
         return self.of_level(Level.PROBLEM)
 
     @property
     def warnings(self) -> list[Finding]:
-        """What works, but needs a look."""
+        """The findings that need attention but are not failures."""
         return self.of_level(Level.WARNING)
 
     @property
     def late(self) -> list[GroupRow]:
-        """The consumer groups that need a look."""
+        """The consumer groups that are stuck."""
         return [group for group in self.groups if group.state is State.STUCK]
 
 
@@ -148,7 +148,7 @@ def make_overview(
     missing: Mapping[str, str],
     refusal: str = "",
 ) -> Overview:
-    """Returns what the start page shows."""
+    """Build the overview from the cluster's status and the consumer backlogs."""
     findings = examination.findings() if examination.is_answered else []
     brokers: dict[str, list[ReplicaRow]] = {}
     for group in sorted({each.group for each in examination.replicas}):
@@ -169,7 +169,7 @@ def make_overview(
 
 
 def merged(backlogs: Mapping[str, Backlogs]) -> list[GroupRow]:
-    """Returns each consumer group once, the one that waits longest first."""
+    """Merge backlogs across broker groups into one row per consumer group, most delayed first."""
     parts: dict[str, list[tuple[int, GroupBacklog]]] = {}
     for each in backlogs.values():
         for group in each.groups:
@@ -216,7 +216,7 @@ def _replica(seen: Observation, newest: int) -> ReplicaRow:
 
 
 def _second(rates: str) -> float:
-    """Returns the rate over the last minute, of the three that a replica tells."""
+    """Return the one-minute rate, the second of the three rates that a replica reports."""
     parts = rates.split()
     return _number(parts[1]) if len(parts) > 1 else 0.0
 

@@ -1,4 +1,4 @@
-"""Serves the console until it is asked to end."""
+"""The console's HTTP server."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _GRACE_S: Final = 2
 
 
 class ConsoleServer:
-    """Listens from the beginning, and answers from `run` on.
+    """A server that listens from construction on and handles requests during `run`.
 
     Attributes:
-        port: Where it listens.
+        port: The bound port.
     """
 
     def __init__(
@@ -35,17 +35,17 @@ class ConsoleServer:
         certificate: Path | None = None,
         needs_users: bool = False,
     ) -> None:
-        """Begins to listen.
+        """Bind the listening socket.
 
         Args:
-            cluster: Where the cluster is.
-            place: Host and port; port 0: any.
-            hosts: Names under which browsers may know the console.
-            certificate: With its key; None: no TLS.
-            needs_users: Show nothing of a cluster that asks for no users.
+            cluster: The cluster's addresses.
+            place: The host and port to bind. Port 0 picks a free port.
+            hosts: The host names that browsers may use.
+            certificate: A PEM file with certificate and key, or None for plain HTTP.
+            needs_users: Never allow anonymous access, even if the cluster has no users.
 
         Raises:
-            CommandError: The port is taken.
+            CommandError: The address cannot be bound.
         """
         self._listener = _listen(place)
         self.port: int = self._listener.getsockname()[1]
@@ -70,18 +70,18 @@ class ConsoleServer:
         self._server = _Server(config)
 
     def run(self, ready: Callable[[], None] = lambda: None) -> None:
-        """Serves until SIGINT, SIGTERM or `stop`; `ready` is called when browsers can come."""
+        """Serve until SIGINT, SIGTERM or `stop`. Call `ready` once requests are accepted."""
         self._server.ready = ready
         with self._listener:
             asyncio.run(self._server.serve([self._listener]))
 
     def stop(self) -> None:
-        """Has `run` return soon. From any thread."""
+        """Make `run` return soon. Thread-safe."""
         self._server.should_exit = True
 
 
 class _Server(uvicorn.Server):
-    """Says when it is ready."""
+    """A uvicorn server that calls `ready` after startup."""
 
     ready: Callable[[], None]
 

@@ -1,4 +1,4 @@
-"""Who has logged in. Kept in memory alone: a restart of the console ends all sessions. Pure."""
+"""Login sessions. They are kept in memory, so restarting the console ends them. No I/O."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ DONE_MAX: Final = 200
 
 @dataclass(kw_only=True)
 class Session:
-    """A browser that may look.
+    """A browser session.
 
     Attributes:
-        id: In its cookie; nobody can guess it.
-        token: In each form, so that no other site can send one.
-        viewer: Asks the cluster in the user's name.
-        done: Actions that were sent off, by the number of their form: none is done twice.
-        said: What its last action did, for the next page to say.
-        used_s: When a person last did something, by the monotonic clock.
+        id: The unguessable value of the session cookie.
+        token: The CSRF token that every form includes.
+        viewer: The user's connection to the cluster.
+        done: Ids of the forms already submitted, to prevent double submission.
+        flash: The last action's result message, shown on the next page.
+        used_s: Monotonic time of the last user activity.
     """
 
     id: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
     token: str = field(default_factory=lambda: secrets.token_urlsafe(32), repr=False)
     viewer: Viewer
     done: deque[str] = field(default_factory=lambda: deque(maxlen=DONE_MAX))
-    said: str = ""
+    flash: str = ""
     used_s: float = 0.0
 
     def is_token(self, text: str) -> bool:
-        """Whether a form came from one of this session's pages."""
+        """Return whether `text` is this session's CSRF token."""
         return hmac.compare_digest(self.token.encode(), text.encode())
 
 
 class Sessions:
-    """All sessions. The one that was idle for longest goes when there are too many."""
+    """The session store. Evicts the least recently used session when it is full."""
 
     def __init__(self, monotonic: Callable[[], float], *, idle_s: float = IDLE_S) -> None:
         self._monotonic = monotonic
@@ -54,7 +54,7 @@ class Sessions:
         return len(self._sessions)
 
     def open(self, viewer: Viewer) -> Session:
-        """Returns a new session."""
+        """Create a session."""
         self._expire()
         while len(self._sessions) >= SESSIONS_MAX:
             del self._sessions[min(self._sessions, key=lambda name: self._sessions[name].used_s)]
@@ -63,11 +63,11 @@ class Sessions:
         return session
 
     def find(self, session_id: str, *, is_person: bool = True) -> Session | None:
-        """Returns a session that has not ended.
+        """Return an unexpired session, or None.
 
         Args:
-            session_id: From a cookie.
-            is_person: Somebody did something; pages that refresh themselves keep nobody logged in.
+            session_id: The cookie's value.
+            is_user_activity: Reset the idle timer. False for automatic page refreshes.
         """
         self._expire()
         session = self._sessions.get(session_id)
@@ -76,17 +76,17 @@ class Sessions:
         return session
 
     def end(self, session: Session) -> None:
-        """Logs out."""
+        """End a session."""
         self._sessions.pop(session.id, None)
 
     def end_all(self, viewer: Viewer) -> None:
-        """Ends every session of a viewer."""
+        """End all sessions that use `viewer`."""
         self._sessions = {
             key: each for key, each in self._sessions.items() if each.viewer is not viewer
         }
 
     def viewers(self) -> set[Viewer]:
-        """Returns whose questions are still wanted."""
+        """Return the user connections that still have a session."""
         self._expire()
         return {session.viewer for session in self._sessions.values()}
 

@@ -1,4 +1,4 @@
-"""All actions, by their names in addresses."""
+"""The registry of console actions, indexed by their names in URLs."""
 
 from __future__ import annotations
 

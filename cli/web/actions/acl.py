@@ -1,4 +1,4 @@
-"""What users may do: single rules, and all rules of a task at once."""
+"""Actions that grant and revoke permissions, as single rules or as roles."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ ACTIONS: Final = Field(name="actions", label="Rights", choices=_RIGHTS, kind="ch
 
 
 async def _held(admin: AsyncAdmin, name: str, resource: str = "") -> list[Rule]:
-    """Returns a user's rules, or those on one resource."""
+    """Return a user's rules, optionally only those for `resource`."""
     rules = [checked_rule(rule) for rule in (await seen_user(admin, name)).rules]
     return [rule for rule in rules if resource in ("", rule.resource)]
 
 
 async def _defaults(admin: AsyncAdmin, values: Values) -> Values:
-    """Returns the rule on a resource as it is."""
+    """Return the existing rule for the resource as form values."""
     if not values.get("resource"):
         return {}
     held = await _held(admin, values["name"], values["resource"])
@@ -85,12 +85,12 @@ def _of_role(values: Values) -> list[Rule]:
 
 
 def _prefix(values: Values) -> str:
-    """Returns what the names begin with; empty for a task that is for the whole cluster."""
+    """Return the role's name prefix, or "" if the role applies to the whole cluster."""
     role = ROLES.get(values["role"])
     if role is None or not role.under:
         return ""
     if not values.get("prefix"):
-        raise InvalidParameterError("say what the names begin with, or * for all")
+        raise InvalidParameterError("enter a name prefix, or * for all names")
     return values["prefix"]
 
 
@@ -158,7 +158,7 @@ ROLE: Final = Action(
         ),
         Field(
             name="prefix",
-            label="With names that begin so; * for all",
+            label="Name prefix; * for all names",
             is_optional=True,
             hint="orders-",
         ),

@@ -1,7 +1,7 @@
-"""What people can change, each with its effect in words and the command that does the same.
+"""The building blocks of actions: changes that a user can preview and apply in the console.
 
-An action is looked at before it is done: `preview` changes nothing. The brokers decide whether the
-user may.
+A preview changes nothing. It describes the effects and gives the equivalent command line. The
+brokers enforce the user's permissions.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ Values = Mapping[str, str]
 
 @dataclass(frozen=True, kw_only=True)
 class Field:
-    """Something to fill in.
+    """A form field.
 
     Attributes:
-        choices: Values with their names; none: free text.
-        kind: Of the input; `checks` for any number of the choices, each a field of its own.
-        hint: What to write there.
+        choices: (value, label) pairs, or empty for free text.
+        kind: The input type. `checks` renders one checkbox per choice.
+        hint: An example value.
     """
 
     name: str
@@ -37,18 +37,18 @@ class Field:
     hint: str = ""
 
     def checked(self, values: Values) -> list[str]:
-        """Returns the choices that are ticked."""
+        """Return the values of the selected checkboxes."""
         return [value for value, _ in self.choices if values.get(f"{self.name}.{value}")]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Preview:
-    """What will happen.
+    """A description of an action's effects.
 
     Attributes:
-        effects: In words.
-        command: An equivalent command line; empty if there is none.
-        confirm: A name that has to be typed, for what cannot be undone.
+        effects: The sentences to display.
+        command: The equivalent command line, or "" if there is none.
+        confirm: A name that the user must type to confirm an irreversible action.
     """
 
     effects: Sequence[str]
@@ -58,17 +58,17 @@ class Preview:
 
 @dataclass(frozen=True, kw_only=True)
 class Action:
-    """One kind of change.
+    """The definition of an action.
 
     Attributes:
-        title: Of its page; braces hold names of fields.
-        verb: On its button.
-        given: Fields that the address brings.
-        asked: Fields that a person fills in.
-        preview: Tells what will happen.
-        apply: Does it; returns what was done, in words.
-        back: Where to go on.
-        defaults: Returns what fields hold at first.
+        title: The page title, a format string over the `given` fields.
+        verb: The label of the submit button.
+        given: The names of the fields that come from the URL.
+        asked: The fields that the user fills in.
+        preview: Describes the effects without changing anything.
+        apply: Makes the change and returns a result message.
+        back: Returns the URL to redirect to afterwards.
+        defaults: Returns the initial field values.
     """
 
     title: str
@@ -81,7 +81,7 @@ class Action:
     defaults: Callable[[AsyncAdmin, Values], Awaitable[Values]] | None = None
 
     def missing(self, values: Values) -> list[Field]:
-        """Returns what has still to be filled in."""
+        """Return the required fields that are still empty."""
         return [
             each
             for each in self.asked
@@ -90,15 +90,15 @@ class Action:
 
 
 def to_group(values: Values) -> str:
-    """Returns the page of the group."""
+    """Return the URL of the consumer group's page."""
     return link("/group", name=values["group"])
 
 
 def whole(text: str, name: str) -> int:
-    """Returns the number in a field.
+    """Parse a form field as a non-negative integer.
 
     Raises:
-        InvalidParameterError: It holds none.
+        InvalidParameterError: The field is not a number of at most 12 digits.
     """
     if not text.isascii() or not text.isdigit() or len(text) > 12:
         raise InvalidParameterError(f"{name} must be a whole number")

@@ -1,4 +1,4 @@
-"""Consumer groups: where they go on, and what they gave up."""
+"""Actions on consumer groups: reset offsets, delete the group and replay dead letters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ REPLAYED_A_SECOND: Final = 100.0
 REPLAYED_MAX: Final = 1000
 
 _TARGETS: Final = (
-    ("latest", "Behind the newest message: skip everything"),
+    ("latest", "After the newest message: skip everything"),
     ("earliest", "To the oldest message: everything again"),
     ("time", "To the first message stored since a time"),
 )
@@ -29,7 +29,7 @@ def _target(values: Values) -> ConsumeFrom | int:
     if values["to"] == "time":
         at_ms = moment_ms(values.get("at", ""))
         if at_ms is None:
-            raise InvalidParameterError("say the time, too")
+            raise InvalidParameterError("enter the time to reset to")
         return at_ms
     return ConsumeFrom.EARLIEST if values["to"] == "earliest" else ConsumeFrom.LATEST
 
@@ -89,13 +89,13 @@ async def _preview_delete(admin: AsyncAdmin, values: Values) -> Preview:
     )
     behind = sum(each.lag for each in progress)
     effects = [
-        "What it has consumed is forgotten: a new group of this name begins anew.",
+        "Its offsets are deleted: a new group with this name starts from scratch.",
         f"No message is deleted. Not consumed yet: {behind:,}. Its dead letters stay, too.",
     ]
     if online and online.connections:
         count = len(online.connections)
         who = "One member is" if count == 1 else f"{count} members are"
-        effects.insert(0, f"{who} online, and will make the group anew: stop them first.")
+        effects.insert(0, f"{who} online, and will recreate the group: stop them first.")
     command = command_line("consumer delete", group=group, yes=True)
     return Preview(effects=effects, command=command, confirm=group)
 

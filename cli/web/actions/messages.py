@@ -1,4 +1,4 @@
-"""Single messages: for one group that does not consume them, or sent again for all."""
+"""Actions on single messages: retry, skip, dead-letter and send."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def _retry(admin: AsyncAdmin, values: Values) -> str:
 
 async def _skip(admin: AsyncAdmin, values: Values) -> str:
     await admin.interventions().skip(values["group"], await admin.message(values["id"]))
-    return f"{values['group']} goes on behind the message"
+    return f"{values['group']} continues after the message"
 
 
 async def _give_up(admin: AsyncAdmin, values: Values) -> str:
@@ -63,7 +63,7 @@ SKIP: Final = Action(
     preview=_of_message(
         "skip",
         (
-            "{group} goes on behind {message} and does not get it again.",
+            "{group} continues after {message} and does not get it again.",
             "A member that works on it now may still finish it.",
             "The message stays in its topic, for other groups too.",
         ),
@@ -79,7 +79,7 @@ GIVE_UP: Final = Action(
         "give-up",
         (
             "A copy of {message} goes to the dead letters of {group}, to be replayed later.",
-            "{group} goes on with the message behind it.",
+            "{group} continues with the next message.",
         ),
     ),
     apply=_give_up,
@@ -91,10 +91,10 @@ GIVE_UP: Final = Action(
 
 
 async def _of(admin: AsyncAdmin, values: Values) -> Values:
-    """Returns what a message holds that is to be sent again.
+    """Return the form values for resending an existing message.
 
     Raises:
-        InvalidParameterError: Its body is no text: a form would damage it.
+        InvalidParameterError: The body is not UTF-8, so a form would corrupt it.
     """
     if not values.get("id"):
         return {}
@@ -102,15 +102,15 @@ async def _of(admin: AsyncAdmin, values: Values) -> Values:
     try:
         body = message.body.decode()
     except UnicodeDecodeError:
-        text = "the body is no text and cannot be edited here; use dledger produce --whole"
+        text = "the body is not UTF-8 text and cannot be edited here; use dledger produce --whole"
         raise InvalidParameterError(text) from None
     keys = " ".join(message.keys)
     return {"topic": message.topic, "body": body, "tag": message.tags, "key": keys}
 
 
 async def _message(admin: AsyncAdmin, values: Values) -> Message:
-    """Returns the message of a form, with its producer's own properties if it is sent again."""
-    # Browsers send line ends as Windows has them.
+    """Build the message from the form. A resent message keeps its user properties."""
+    # Browsers submit line breaks as CRLF.
     body = values["body"].replace("\r\n", "\n").encode()
     kept: dict[str, str] = {}
     if values.get("id"):

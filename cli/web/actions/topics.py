@@ -1,4 +1,4 @@
-"""Topics, and how much may pass through them and their groups."""
+"""Actions that create and delete topics, and set quotas for topics and consumer groups."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ async def _delete_topic(admin: AsyncAdmin, values: Values) -> str:
 
 
 def _quotas(values: Values) -> Mapping[str, str | None]:
-    """Returns attributes to set; an empty field ends a quota."""
+    """Return the quota attributes to set. An empty field removes its quota."""
     fields = ((MESSAGES, "messages"), (BYTES, "bytes"))
     texts = {name: values.get(field, "") for name, field in fields}
     return {name: str(whole(text, name)) if text else None for name, text in texts.items()}
 
 
 async def _held_quotas(admin: AsyncAdmin, values: Values) -> Values:
-    """Returns what holds now."""
+    """Return the current quotas as form values."""
     if values.get("topic"):
         held = [config.attributes for config in (await admin.topic(values["topic"])).values()]
     else:

@@ -1,4 +1,4 @@
-"""Users of the cluster."""
+"""Actions that create, enable, disable and delete users."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 
 async def seen_user(admin: AsyncAdmin, name: str) -> UserDescription:
-    """Returns a user.
+    """Return a user's description.
 
     Raises:
-        NotFoundError: There is no such user, or he may not be seen.
-        DLedgerError: Users may not be seen at all.
+        NotFoundError: The user does not exist or is not visible to the caller.
+        DLedgerError: The caller may not list users.
     """
     for user in await admin.users().list():
         if user.name == name:
@@ -36,14 +36,16 @@ async def _preview_create_user(_admin: AsyncAdmin, values: Values) -> Preview:
 async def _create_user(admin: AsyncAdmin, values: Values) -> str:
     secret = make_secret()
     await admin.users().create(values["name"], secret)
-    return f"The secret of {values['name']}, which nothing shows again: {secret}"
+    return f"The secret of {values['name']}, which will not be shown again: {secret}"
 
 
 async def _preview_switch_user(admin: AsyncAdmin, values: Values) -> Preview:
     name, is_on = values["name"], values["on"] == "1"
     await seen_user(admin, name)
     effects = [
-        f"{name} may connect again." if is_on else f"All programs of {name} are out at once."
+        f"{name} may connect again."
+        if is_on
+        else (f"All clients of {name} lose access immediately.")
     ]
     command = command_line("user update", name, enable=is_on, disable=not is_on)
     return Preview(effects=effects, command=command)
@@ -58,7 +60,12 @@ async def _switch_user(admin: AsyncAdmin, values: Values) -> str:
 async def _preview_delete_user(admin: AsyncAdmin, values: Values) -> Preview:
     name = values["name"]
     await seen_user(admin, name)
-    effects = [f"{name} and all his rules are deleted. His programs are out at once."]
+    effects = [
+        (
+            f"{name} and all of the user's rules are deleted. The user's clients lose access "
+            "immediately."
+        )
+    ]
     return Preview(effects=effects, command=command_line("user delete", name), confirm=name)
 
 
@@ -68,7 +75,7 @@ async def _delete_user(admin: AsyncAdmin, values: Values) -> str:
 
 
 def to_users(_values: Values) -> str:
-    """Where actions on users and their rules lead back to."""
+    """Return the URL of the user list."""
     return "/users"
 
 

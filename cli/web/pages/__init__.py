@@ -1,1 +1,1 @@
-"""The pages, one module for each kind of thing."""
+"""The console's page handlers."""

@@ -1,4 +1,4 @@
-"""An action: first what it will do, then, if the user says so, the deed."""
+"""The action page, which previews a change and applies it after confirmation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dledger.errors import DLedgerError, InvalidParameterError, NotFoundError
 
 
 async def do(console: Console, request: Request, session: Session) -> Response:
-    """One action, named by the address."""
+    """Render, preview or apply the action named in the URL."""
     action = ACTIONS.get(request.path_params["name"])
     if action is None:
         raise NotFoundError("there is no such action")
@@ -36,9 +36,11 @@ async def do(console: Console, request: Request, session: Session) -> Response:
             if preview.confirm and values.get("confirm") != preview.confirm:
                 raise InvalidParameterError(f"type {preview.confirm} to confirm")
             if values.get("form", "") in session.done:
-                raise InvalidParameterError("this was sent off already; look at what became of it")
+                raise InvalidParameterError(
+                    "this form was already submitted; check the result before trying again"
+                )
             session.done.append(values.get("form", ""))
-            session.said = await action.apply(admin, values)
+            session.flash = await action.apply(admin, values)
             session.viewer.look_soon()
             return RedirectResponse(action.back(values), status_code=303)
     except DLedgerError as error:

@@ -1,4 +1,4 @@
-"""A consumer group: for each queue who reads it, how far, and why it gets no further."""
+"""The consumer group page: each queue's consumer, its lag and the cause of the lag."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ _ORDER: Final = (State.STUCK, State.WAITING, State.MOVING, State.DONE)
 
 @dataclass(frozen=True, kw_only=True)
 class QueueRow:
-    """A queue of a group.
+    """A consumer group's progress in one queue.
 
     Attributes:
-        why: Why its next message is not consumed.
-        at: The offset of that message.
-        behind: How many wait.
-        is_retry: It holds messages that failed before.
+        why: The reason that the next message has not been consumed.
+        at: The offset of the next message.
+        behind: The lag in messages.
+        is_retry: Whether the queue belongs to a retry topic.
     """
 
     broker_name: str
@@ -47,7 +47,7 @@ class QueueRow:
 
 
 async def group(console: Console, request: Request, session: Session) -> Response:
-    """One consumer group."""
+    """Render a consumer group."""
     name = request.query_params.get("name", "")
     admin = session.viewer.admin
     standing, (letters, letter_count) = await asyncio.gather(
@@ -81,7 +81,7 @@ async def group(console: Console, request: Request, session: Session) -> Respons
 
 
 async def newest_letters(admin: AsyncAdmin, name: str) -> tuple[list[DeadLetter], int]:
-    """Returns the newest dead letters of a group, newest first, and how many there are."""
+    """Return a consumer group's latest dead letters, newest first, and their total number."""
     found: list[DeadLetter] = []
     count = 0
     try:
@@ -90,13 +90,13 @@ async def newest_letters(admin: AsyncAdmin, name: str) -> tuple[list[DeadLetter]
             start = max(0, queue.offset_max - LETTERS_SHOWN)
             found += [letter async for letter in admin.dead_letters().read(queue, start)]
     except DLedgerError:
-        return [], count  # one may see the group but not read what it gave up
+        return [], count  # the user may lack permission to read the dead letters
     found.sort(key=lambda letter: -letter.message.store_timestamp_ms)
     return found[:LETTERS_SHOWN], count
 
 
 def queue_rows(standing: GroupStanding, reasons: Reasons) -> list[QueueRow]:
-    """Returns the queues of a group, those first that need a look."""
+    """Return a consumer group's queues, with the stuck queues first."""
     rows = []
     for broker_name, backlog in standing.backlogs.found.items():
         for queue in backlog.queues:
@@ -120,7 +120,7 @@ def _age(row: QueueRow) -> int:
 
 
 def _members(standing: GroupStanding) -> list[dict[str, object]]:
-    """Returns who is online, and how many queues each says it holds."""
+    """Return the online members and the number of assigned queues that each reports."""
     members: dict[str, dict[str, object]] = {}
     for backlog in standing.backlogs.found.values():
         for member in backlog.members:

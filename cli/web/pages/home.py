@@ -1,4 +1,4 @@
-"""Start page: is anything wrong? And all consumer groups."""
+"""The start page and the consumer group list."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SHOWN_MAX: Final = 500
 
 
 async def start(console: Console, request: Request, session: Session) -> Response:
-    """What is wrong, who waits longest, and how the replicas are."""
+    """Render the health findings, the most delayed consumer groups and the replicas."""
     overview = await session.viewer.overview()
     return console.render(
         "start.html",
@@ -29,7 +29,7 @@ async def start(console: Console, request: Request, session: Session) -> Respons
 
 
 async def groups(console: Console, request: Request, session: Session) -> Response:
-    """All consumer groups, or those whose names hold a text."""
+    """Render the consumer group list, optionally filtered by a substring."""
     overview = await session.viewer.overview()
     text = request.query_params.get("filter", "")
     found = [row for row in overview.groups if text.lower() in row.name.lower()]

@@ -1,4 +1,4 @@
-"""Logging in and out."""
+"""The login and logout pages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dledger.errors import DLedgerError
 
 
 async def log_in(console: Console, request: Request) -> Response:
-    """Asks for name and secret, and takes them."""
+    """Render the login form, or process its submission."""
     if request.method != "POST":
         target = request.query_params.get("next", "/")
         return console.render("login.html", request, None, target=target, name="", failure="")
@@ -31,7 +31,7 @@ async def log_in(console: Console, request: Request) -> Response:
 
 
 async def log_out(console: Console, request: Request, session: Session) -> Response:
-    """Ends the session."""
+    """End the session and redirect to the login page."""
     await console.log_out(session)
     response = RedirectResponse("/login", status_code=303)
     console.drop_cookie(response)
@@ -39,7 +39,7 @@ async def log_out(console: Console, request: Request, session: Session) -> Respo
 
 
 def own_path(target: str) -> str:
-    """Returns where to go on: a page of ours, whatever the address said."""
+    """Return `target` if it is a local path, otherwise "/". Prevents open redirects."""
     is_ours = (
         target.startswith("/") and not target.startswith(("//", "/\\")) and target.isprintable()
     )

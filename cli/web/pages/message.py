@@ -1,4 +1,4 @@
-"""A message: what is in it, where it is, and what each consumer group has done with it."""
+"""The message page: content, position and the state in each consumer group."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ GROUPS_MAX: Final = 20
 
 @dataclass(frozen=True, kw_only=True)
 class Fate:
-    """What became of the message in one consumer group."""
+    """The state of a message in one consumer group."""
 
     view: GroupView
     why: Reason
 
 
 async def message(console: Console, request: Request, session: Session) -> Response:
-    """One message, by its place or by an id."""
+    """Render the message identified by an id, or by queue and offset."""
     admin = session.viewer.admin
     found = await find(admin, request)
     explanation = await admin.inspector().explain_message(found)
@@ -58,7 +58,7 @@ async def message(console: Console, request: Request, session: Session) -> Respo
 
 
 async def body(console: Console, request: Request, session: Session) -> Response:
-    """A message's body as a file: never shown by the browser, whatever it claims to be."""
+    """Return a message's body as a download that the browser never renders."""
     found = await find(session.viewer.admin, request)
     name = re.sub(r"[^A-Za-z0-9_-]", "_", found.message_id[:128]) + ".bin"  # set by the producer
     return Response(
@@ -69,18 +69,18 @@ async def body(console: Console, request: Request, session: Session) -> Response
 
 
 async def find(admin: AsyncAdmin, request: Request) -> ReceivedMessage:
-    """Returns the message that an address names.
+    """Return the message that the query parameters identify.
 
     Raises:
-        NotFoundError: There is none (any more).
-        InvalidParameterError: The address names none.
+        NotFoundError: The message does not exist or has expired.
+        InvalidParameterError: The parameters identify no message.
     """
     fields = request.query_params
     if "id" in fields:
         return await admin.message(fields["id"], fields.get("topic") or None)
     queue_id, offset = fields.get("queue", ""), fields.get("offset", "")
     if not (queue_id.isdecimal() and offset.isdecimal() and len(queue_id + offset) < 30):
-        raise InvalidParameterError("a message is named by its id, or by queue and offset")
+        raise InvalidParameterError("specify a message by its id, or by queue and offset")
     queue = MessageQueue(fields.get("topic", ""), fields.get("broker", ""), int(queue_id))
     found = await admin.waiting().message_at(queue, int(offset))
     if found is None:

@@ -1,4 +1,4 @@
-"""What nobody can consume yet: delayed messages and open transactions."""
+"""The page of messages that are not consumable yet: delayed messages and half messages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cli.web.sessions import Session
 
 
 async def waiting(console: Console, request: Request, session: Session) -> Response:
-    """Timers, the first due first, and transactions, the oldest first."""
+    """Render delayed messages by delivery time, and open transactions oldest first."""
     inquiry = session.viewer.admin.waiting()
     timers, halves = await asyncio.gather(inquiry.timers(), inquiry.halves())
     return console.render(

@@ -1,4 +1,4 @@
-"""One field for everything: it leads to the one thing that it finds, or lists what there is."""
+"""The search page, which redirects to a unique match or lists all matches."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 SHOWN_MAX: Final = 50
 TEXT_MAX: Final = 4096
-TIMERS_MAX: Final = 1000  # looked at for a key, of each broker group
+TIMERS_MAX: Final = 1000  # delayed messages scanned for a key, per broker group
 
 
 async def search(console: Console, request: Request, session: Session) -> Response:
-    """Looks for a group, a topic, a client, a message's id or key."""
+    """Search consumer groups and topics by name, and messages by id or key."""
     text = request.query_params.get("q", "").strip()[:TEXT_MAX]
     if not text:
         return RedirectResponse("/", status_code=303)
@@ -38,7 +38,7 @@ async def search(console: Console, request: Request, session: Session) -> Respon
         _messages(admin, text),
         _timers(admin, text),
     )
-    # Those that failed have a page, which tells of their timers.
+    # Skip redelivery timers: the failed message's own page shows them.
     known = {message.unique_key for message in messages}
     timers = [timer for timer in timers if timer.unique_key not in known]
     names = [row.name for row in overview.groups]
@@ -72,7 +72,7 @@ async def _topics(admin: AsyncAdmin) -> list[str]:
 
 
 async def _messages(admin: AsyncAdmin, text: str) -> list[ReceivedMessage]:
-    """Returns messages with an id or a key, the newest first."""
+    """Return the messages whose id or key is `text`, newest first."""
     try:
         parts = await admin.waiting().find(text)
         found = [message for messages in parts.found.values() for message in messages]
@@ -83,7 +83,7 @@ async def _messages(admin: AsyncAdmin, text: str) -> list[ReceivedMessage]:
             found = [await admin.message(text)]
         except (DLedgerError, ValueError):
             found = []
-    # Copies that were handed back say less than the message itself, which tells of them.
+    # Omit retry and dead-letter copies if the original was found: its page lists them.
     first = {message.unique_key for message in found if not _is_copy(message)} - {""}
     found = [m for m in found if not (_is_copy(m) and m.unique_key in first)]
     return sorted(found, key=lambda message: -message.store_timestamp_ms)
@@ -94,9 +94,9 @@ def _is_copy(message: ReceivedMessage) -> bool:
 
 
 async def _timers(admin: AsyncAdmin, text: str) -> list[TimerInfo]:
-    """Returns messages with this id, or key, that wait for their time.
+    """Return the delayed messages whose id or key is `text`.
 
-    Brokers find them by their ids alone: of those with a key, only the next ones are seen.
+    Brokers index delayed messages only by id, so a key search covers only those that are due next.
     """
     waiting = admin.waiting()
     try:

@@ -1,4 +1,4 @@
-"""Topics: what they hold, who consumes them, and their messages by time."""
+"""The topic list and the topic page."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 async def topics(console: Console, request: Request, session: Session) -> Response:
-    """All topics, or those whose names hold a text."""
+    """Render the topic list, optionally filtered by a substring."""
     text = request.query_params.get("filter", "")
     shows_all = request.query_params.get("all") == "1"
     found: dict[str, int] = {}
@@ -52,7 +52,7 @@ async def topics(console: Console, request: Request, session: Session) -> Respon
 
 
 async def topic(console: Console, request: Request, session: Session) -> Response:
-    """One topic."""
+    """Render a topic's queues, consumer groups, delayed messages and stored messages."""
     name = request.query_params.get("name", "")
     since = request.query_params.get("since", "")
     admin = session.viewer.admin
@@ -81,7 +81,7 @@ async def topic(console: Console, request: Request, session: Session) -> Respons
 async def _messages(
     admin: AsyncAdmin, bounds: list[QueueBounds], since_ms: int | None
 ) -> list[ReceivedMessage]:
-    """Returns the newest messages of a topic, or the first ones from a time on."""
+    """Return a topic's newest messages, or the first messages stored from `since_ms` on."""
 
     async def read(each: QueueBounds) -> list[ReceivedMessage]:
         start = each.offset_max - MESSAGES_SHOWN
@@ -114,7 +114,7 @@ async def _or_nothing(question: Awaitable[list[T]]) -> list[T]:
 
 
 async def internal_topics(admin: AsyncAdmin) -> Callable[[str], bool]:
-    """Returns what tells whether a topic is the brokers' own, or one of retries or dead letters."""
+    """Return a predicate that matches system, retry and dead-letter topics."""
     try:
         places = {(name, data.cluster) for name, data in (await admin.cluster()).brokers.items()}
     except DLedgerError:

@@ -1,4 +1,4 @@
-"""Users of the cluster and what they may do."""
+"""The page that lists users and their permissions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dledger.errors import BrokerResponseError
 
 
 async def users(console: Console, request: Request, session: Session) -> Response:
-    """All users whom one may see."""
+    """Render the users that are visible to the current user."""
     refusal = ""
     try:
         found = await session.viewer.admin.users().list()
