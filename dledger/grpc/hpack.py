@@ -1,12 +1,18 @@
-"""Header fields of HTTP/2 (RFC 7541).
+"""HPACK header compression for HTTP/2 (RFC 7541).
 
-Clients name the fields that they repeat by their place in a table that both ends keep; so a call's
-header block is some twenty bytes, of which only what is new in this call is text. We send few
-fields, and none by that table: what we send does not depend on what was sent before.
+Clients refer to repeated fields by their index in a dynamic table, so a request's header block is
+about twenty bytes plus the values that change per call. The encoder never uses the dynamic table,
+so an encoded block is independent of earlier ones and can be computed once.
+
+Only the static table comes from the `hpack` package, because its codec is too slow. A whole unary
+call takes about 69 µs of CPU time. Decoding the 16 request headers of a 5.x client takes 4.5 µs
+here and 52 µs with `hpack` 4.2 (11 and 68 µs if Huffman-coded). Encoding a response's headers and
+trailers with `hpack` would add about 8 µs.
 """
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Final
 
 from dledger.grpc.http2_frames import ErrorCode, Http2Error
@@ -14,101 +20,43 @@ from dledger.grpc.huffman import decode_huffman
 
 Field = tuple[str, str]
 
-TABLE_BYTES: Final = 4096  # of the table; what both ends begin with
-_ENTRY_BYTES = 32  # what an entry counts beside its text
+TABLE_BYTES: Final = 4096  # initial size of the dynamic table
+_ENTRY_BYTES = 32  # per-entry overhead (RFC 7541, section 4.1)
 
-_STATIC: Final[tuple[Field, ...]] = (
-    ("", ""),  # there is no field 0
-    (":authority", ""),
-    (":method", "GET"),
-    (":method", "POST"),
-    (":path", "/"),
-    (":path", "/index.html"),
-    (":scheme", "http"),
-    (":scheme", "https"),
-    (":status", "200"),
-    (":status", "204"),
-    (":status", "206"),
-    (":status", "304"),
-    (":status", "400"),
-    (":status", "404"),
-    (":status", "500"),
-    ("accept-charset", ""),
-    ("accept-encoding", "gzip, deflate"),
-    ("accept-language", ""),
-    ("accept-ranges", ""),
-    ("accept", ""),
-    ("access-control-allow-origin", ""),
-    ("age", ""),
-    ("allow", ""),
-    ("authorization", ""),
-    ("cache-control", ""),
-    ("content-disposition", ""),
-    ("content-encoding", ""),
-    ("content-language", ""),
-    ("content-length", ""),
-    ("content-location", ""),
-    ("content-range", ""),
-    ("content-type", ""),
-    ("cookie", ""),
-    ("date", ""),
-    ("etag", ""),
-    ("expect", ""),
-    ("expires", ""),
-    ("from", ""),
-    ("host", ""),
-    ("if-match", ""),
-    ("if-modified-since", ""),
-    ("if-none-match", ""),
-    ("if-range", ""),
-    ("if-unmodified-since", ""),
-    ("last-modified", ""),
-    ("link", ""),
-    ("location", ""),
-    ("max-forwards", ""),
-    ("proxy-authenticate", ""),
-    ("proxy-authorization", ""),
-    ("range", ""),
-    ("referer", ""),
-    ("refresh", ""),
-    ("retry-after", ""),
-    ("server", ""),
-    ("set-cookie", ""),
-    ("strict-transport-security", ""),
-    ("transfer-encoding", ""),
-    ("user-agent", ""),
-    ("vary", ""),
-    ("via", ""),
-    ("www-authenticate", ""),
-)
-_STATIC_COUNT: Final = len(_STATIC)  # the number of the newest field of a connection
+_STATIC_COUNT: Final = 62  # including the unused index 0; also the newest dynamic entry's index
 _INTEGER_MAX = 2**31
 
-# A field that the table does not get: a text for its name, then one for its value. This first byte
-# says so; with a number above it, the name is that of a field in the table.
+# First byte of a literal field without indexing and with a literal name (section 6.2.2).
 _LITERAL = b"\0"
-NO_TABLE: Final = b"\x20"  # at the start of a block: the sender uses no table from now on
+NO_TABLE: Final = b"\x20"  # dynamic table size update to 0; must start a block
+
+
+@cache
+def _static_table() -> tuple[Field, ...]:
+    from hpack.table import HeaderTable  # 5 ms and 0.5 MiB, so not before the first connection
+
+    fields = [(name.decode(), value.decode()) for name, value in HeaderTable.STATIC_TABLE]
+    return (("", ""), *fields)
 
 
 class HeaderDecoder:
-    """The fields that the peer sends on one connection. Every block must pass through here."""
+    """HPACK decoder for one connection. It must see every header block, in order."""
 
     __slots__ = ("_capacity", "_size", "_table")
 
     def __init__(self) -> None:
-        # Fields by their numbers: those of the standard, then those of this connection, the newest
-        # first.
-        self._table: list[Field] = list(_STATIC)
-        self._size = 0  # of the connection's own, as the protocol counts it
+        # The index address space: the static table, then the dynamic table, newest entry first.
+        self._table: list[Field] = list(_static_table())
+        self._size = 0  # size of the dynamic table, as defined in section 4.1
         self._capacity = TABLE_BYTES
 
     def decode(self, block: bytes) -> list[Field]:
-        """Returns the fields of a whole block, in order.
+        """Decode a complete header block.
 
-        A block of n bytes makes n fields at most, which share their texts with the table.
+        A block of n bytes yields at most n fields, which share their strings with the table.
 
         Raises:
-            Http2Error: The block is malformed. The table is of no use any more.
+            Http2Error: The block is malformed. The decoder is unusable afterwards.
         """
         try:
             return self._decode(block)
@@ -120,12 +68,12 @@ class HeaderDecoder:
     def _decode(self, block: bytes) -> list[Field]:
         fields: list[Field] = []
         table = self._table
-        text = block.decode("latin-1")  # of which most texts are slices
+        text = block.decode("latin-1")  # most values are slices of this string
         at, end = 0, len(block)
         while at < end:
             first = block[at]
             at += 1
-            if first > 0x80:  # a whole field by its number
+            if first > 0x80:  # indexed field
                 number = first & 0x7F
                 if number == 0x7F:
                     number, at = _integer(block, at, 0x7F)
@@ -164,7 +112,7 @@ class HeaderDecoder:
         room = self._capacity - size
         if self._size > room:
             self._shrink(room)
-        if room >= 0:  # a larger one empties the table and is not kept
+        if room >= 0:  # an oversized entry empties the table and is not added
             self._table.insert(_STATIC_COUNT, field)
             self._size += size
 
@@ -178,16 +126,16 @@ class HeaderDecoder:
         if capacity == 0x1F:
             capacity, at = _integer(block, at, 0x1F)
         if not is_first:
-            raise ValueError("the table's size changes behind a field")
+            raise ValueError("dynamic table size update after a field")
         if capacity > TABLE_BYTES:
-            raise ValueError(f"a table of {capacity} bytes, where {TABLE_BYTES} were allowed")
+            raise ValueError(f"dynamic table size {capacity} exceeds the limit of {TABLE_BYTES}")
         self._capacity = capacity
         self._shrink(capacity)
         return at
 
 
 def _integer(block: bytes, at: int, start: int) -> tuple[int, int]:
-    """Returns a number that did not fit its first byte, and the position after it."""
+    """Decode an integer that overflows its prefix. Return it and its end position."""
     if block[at] < 0x80:
         return start + block[at], at + 1
     number, shift = start, 0
@@ -196,7 +144,7 @@ def _integer(block: bytes, at: int, start: int) -> tuple[int, int]:
         at += 1
         number += (byte & 0x7F) << shift
         if number > _INTEGER_MAX or shift > 28:
-            raise ValueError("a number without end")
+            raise ValueError("integer is too large")
         if byte < 0x80:
             return number, at
         shift += 7
@@ -210,19 +158,14 @@ def _text(block: bytes, at: int) -> tuple[str, int]:
         size, at = _integer(block, at, 0x7F)
     end = at + size
     if end > len(block):
-        raise ValueError("a text longer than its block")
+        raise ValueError("string extends past the end of the block")
     if first >= 0x80:
         return decode_huffman(block[at:end]), end
     return block[at:end].decode("latin-1"), end
 
 
 def encode_field(name: str, value: str) -> bytes:
-    """Returns a field that leaves the table of the peer as it is.
-
-    Args:
-        name: In lower case.
-        value: Without characters beyond Latin-1.
-    """
+    """Encode a literal field without indexing. `name` must be lowercase, `value` Latin-1."""
     return _LITERAL + _encode_text(name) + _encode_text(value)
 
 
