@@ -1,1 +1,1 @@
-"""Who somebody is, how he shows it without sending a secret, and what rules let him do."""
+"""Authentication and authorization: credentials, signatures, ACL rules and the audit log."""

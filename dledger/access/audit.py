@@ -1,12 +1,11 @@
-"""The audit log: who did, was refused or was granted what.
+"""Audit log of denied requests, administrative requests and permission changes.
 
-Its lines go to the logger `dledger.audit`; a server writes them to a file of their own. Who keeps
-trying the same in vain gets one line a minute, which says how often.
+Records go to the logger `dledger.audit`, which a server writes to a separate file. Repeated
+identical denials are logged once a minute, with a count.
 
-Names of administrative operations on messages and offsets, for the audit log.
-
-These operations use the same request codes as producers and consumers, so the admin client names
-them in an extension field. The name grants nothing, and brokers that do not know it ignore it.
+Administrative operations on messages and offsets use the same request codes as producers and
+consumers, so the admin client names the `Operation` in an extension field. The name grants no
+permission, and brokers that do not know the field ignore it.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ EXT_OPERATION_MESSAGE: Final = "dlOperationMessage"
 
 
 class Operation(StrEnum):
-    """An operation, as the audit log names it."""
+    """Name of an administrative operation in the audit log."""
 
     RETRY = "retry"
     SKIP = "skip"
@@ -40,7 +39,7 @@ class Operation(StrEnum):
     RESET = "reset"
 
     def fields(self, message_id: str = "") -> dict[str, str]:
-        """Returns the extension fields that name this operation and the message it concerns."""
+        """Return the extension fields that name this operation and the message it concerns."""
         fields = {EXT_OPERATION: self.value}
         return {**fields, EXT_OPERATION_MESSAGE: message_id} if message_id else fields
 
@@ -54,16 +53,15 @@ _NAME_MAX: Final = 64
 
 
 class Audit:
-    """Writes what people may want to look up later. Neither secrets nor messages."""
+    """Writer of audit records. They never contain secrets or message contents."""
 
     def __init__(self, clock: Clock) -> None:
-        """Takes the clock by which repeated refusals are left out."""
         self._clock = clock
         # By kind of line: when it was last written, and how many were suppressed since.
         self._repeats: dict[tuple[str, ...], tuple[float, int]] = {}
 
     def refused(self, user: str, source: str, request: str, why: str, *, passes: bool) -> None:
-        """Notes a refusal, or with `passes` what would be one if it were not only reported."""
+        """Record a denial. `passes` means that the request was only reported, not blocked."""
         left_out = self._throttle((user, source, request, why))
         if left_out is None:
             return
@@ -85,9 +83,10 @@ class Audit:
         needs: Iterable[object],
         details: Mapping[str, str] | None = None,
     ) -> None:
-        """Records an administrative request that passed the permission check.
+        """Record an administrative request that passed the permission check.
 
-        Replays are throttled like refusals: a line per dead letter could rotate the log away.
+        Replays are throttled like denials, because a line per dead letter could rotate the log
+        away.
         """
         text = _shown("; ".join(map(str, needs)), _TEXT_MAX)
         fields = {"request": request, **(details or {})}
@@ -101,11 +100,11 @@ class Audit:
         self._note("allowed", user, source, f"{named} needs={text}")
 
     def changed(self, user: str, source: str, what: str) -> None:
-        """Notes a change of users or of what they may do, once it holds."""
+        """Record a committed change to users or permissions."""
         self._note("changed", user, source, _shown(what, _TEXT_MAX))
 
     def _throttle(self, key: tuple[str, ...]) -> int | None:
-        """Returns None to suppress a line, otherwise the number suppressed since the last one."""
+        """Return None to suppress a line, otherwise the number suppressed since the last one."""
         now_s = self._clock.monotonic()
         since_s, left_out = self._repeats.get(key, (-math.inf, 0))
         if now_s - since_s < SILENCE_S:
@@ -122,10 +121,10 @@ class Audit:
 
 
 def log_audit(directory: Path, bytes_max: int) -> None:
-    """Has the audit log of this process go to a file of its own, which only its user can read.
+    """Direct this process's audit log to a private, rotating file in `directory`.
 
     Raises:
-        OSError: It cannot be written.
+        OSError: The file cannot be opened.
     """
     make_folder(directory)
     path = directory / FILE_NAME
@@ -142,15 +141,15 @@ class _PrivateFile(RotatingFileHandler):
 
 
 def shown_name(name: str) -> str:
-    """Returns a user's name, as a client gave it, for people; also that of nobody."""
+    """Return a client-supplied user name escaped for display, or a placeholder if it is empty."""
     return _word(name) or "(nobody)"
 
 
 def _word(text: str) -> str:
-    """Returns a field value without spaces, so that it cannot forge the fields after it."""
+    """Return a field value without spaces, so that it cannot forge the fields after it."""
     return _shown(text, _NAME_MAX).replace(" ", "\\x20")
 
 
 def _shown(text: str, length_max: int) -> str:
-    """Returns what a client sent as one line of letters that a terminal shows as they are."""
+    """Truncate client-supplied text and escape it to one line of printable ASCII."""
     return ascii(text[:length_max])[1:-1]

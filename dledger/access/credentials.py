@@ -1,11 +1,11 @@
-"""Files with the name and secret by which programs identify themselves.
+"""Credentials files, which contain a user's name and secret.
 
     access_key = "name"
-    secret_key = "what only its owner and the cluster know"
+    secret_key = "the user's secret"
     seal_key = "32 bytes in base64"      # servers only
 
-The file of a cluster's own user is the same on all its replicas and nameservers. With its
-`seal_key` the secrets of the other users are encrypted before they reach the log.
+All replicas and nameservers of a cluster share the file of the cluster's own user. Its `seal_key`
+encrypts the secrets of the other users before they are written to the log.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class Credentials:
     """A user's name and secret.
 
     Attributes:
-        access_key: The name.
-        secret_key: The secret; never shown, logged or sent.
-        seal_key: What a cluster's servers encrypt the secrets of its users by; empty for users.
+        access_key: The user name.
+        secret_key: The secret. It is never displayed, logged or sent.
+        seal_key: Key with which a cluster's servers encrypt user secrets. Empty for other users.
     """
 
     access_key: str
@@ -48,26 +48,26 @@ class Credentials:
 
 
 def check_name(name: str, field_name: str = "user") -> None:
-    """Raises ConfigError if a user cannot have this name."""
+    """Raise ConfigError if a user name is invalid."""
     if not NAME.fullmatch(name):
         rule = "must be 1 to 64 letters, digits, '_', '.', '@' or '-'"
         raise ConfigError(field_name, name[:80], rule)
 
 
 def check_secret(secret: str) -> None:
-    """Raises ConfigError if a secret is too short or cannot be typed."""
+    """Raise ConfigError if a secret has an invalid length or unprintable characters."""
     if not SECRET_MIN <= len(secret) <= SECRET_MAX or not secret.isprintable():
-        rule = f"must be {SECRET_MIN} to {SECRET_MAX} characters that can be printed"
+        rule = f"must be {SECRET_MIN} to {SECRET_MAX} printable characters"
         raise ConfigError("secret_key", "(hidden)", rule)
 
 
 def make_secret() -> str:
-    """Returns a secret that nobody guesses."""
+    """Return a random secret."""
     return secrets.token_urlsafe(24)
 
 
 def make_credentials(access_key: str = "cluster") -> Credentials:
-    """Returns new credentials of a cluster's own user."""
+    """Generate credentials, including a seal key, for a cluster's own user."""
     return Credentials(
         access_key=access_key,
         secret_key=make_secret(),
@@ -76,11 +76,11 @@ def make_credentials(access_key: str = "cluster") -> Credentials:
 
 
 def read_credentials(path: str | Path) -> Credentials:
-    """Returns the credentials in a file.
+    """Read a credentials file.
 
     Raises:
-        ConfigError: The file cannot be read, others than its owner can read it, or a value in it
-            is missing or wrong. The text never holds a secret.
+        ConfigError: The file is unreadable, is readable by other users, or has a missing or invalid
+            value. The message never contains a secret.
     """
     place = expand_path(path)
     values = read_toml(place)
@@ -94,7 +94,7 @@ def read_credentials(path: str | Path) -> Credentials:
     for name in ("access_key", "secret_key"):
         value = values.get(name)
         if not isinstance(value, str) or not value:
-            raise ConfigError("credentials", str(place), f"needs {name}, a text")
+            raise ConfigError("credentials", str(place), f"needs {name}, a non-empty string")
         texts[name] = value
     try:
         sealed_by = base64.b64decode(str(values.get("seal_key", "")), validate=True)
@@ -106,10 +106,10 @@ def read_credentials(path: str | Path) -> Credentials:
 
 
 def write_credentials(path: str | Path, credentials: Credentials) -> None:
-    """Writes a file that only its owner can read.
+    """Write a credentials file that only its owner can read.
 
     Raises:
-        OSError: It cannot be written.
+        OSError: The file cannot be written.
     """
     values = {"access_key": credentials.access_key, "secret_key": credentials.secret_key}
     if credentials.seal_key:

@@ -1,9 +1,9 @@
-"""Rules: what a user may do with which topics and groups, from where. Pure.
+"""ACL rules and their evaluation. No I/O.
 
-They are RocketMQ's: a resource is `Topic:name`, `Group:name` or `Cluster:name`, ends with `*` for
-all that begin so, and is `*` alone for everything. Ours is `User:name`: who may manage users. Of
-the rules that fit a request the most exact decides, and Deny before Allow. Without one the answer
-is no.
+The rules follow RocketMQ. A resource is `Topic:name`, `Group:name` or `Cluster:name`. A trailing
+`*` matches a prefix, and `*` alone matches everything. `User:name` is a dledger extension for user
+management. The most specific matching rule decides, and Deny wins a tie. If no rule matches, the
+request is denied.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import msgspec
 
 from dledger.errors import InvalidParameterError
 
-RULES_MAX: Final = 1000  # of one user
+RULES_MAX: Final = 1000  # per user
 RESOURCE_MAX: Final = 300
 SOURCES_MAX: Final = 100
 
 
 class Kind(StrEnum):
-    """What a resource is."""
+    """Type of a resource."""
 
     TOPIC = "Topic"
     GROUP = "Group"
@@ -32,7 +32,7 @@ class Kind(StrEnum):
 
 
 class Action(StrEnum):
-    """What is done with it."""
+    """Action on a resource."""
 
     PUB = "Pub"
     SUB = "Sub"
@@ -49,14 +49,13 @@ _KINDS: Final = {name.lower(): name for name in Kind}
 
 
 class Rule(msgspec.Struct, frozen=True, array_like=True):
-    """One rule of a user.
+    """One ACL rule of a user.
 
     Attributes:
-        resource: As `Topic:orders*`.
-        actions: Names of `Action`, or All.
-        sources: Addresses, networks, or the beginning of addresses before a `*`; none: from
-            everywhere.
-        allow: Whether it allows or denies.
+        resource: Resource pattern, such as `Topic:orders*`.
+        actions: `Action` names, or All.
+        sources: Addresses, networks, or address prefixes ending in `*`. Empty matches any source.
+        allow: Whether the rule allows or denies.
     """
 
     resource: str
@@ -72,7 +71,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Need(NamedTuple):
-    """What a request needs: one of these actions on a resource."""
+    """Permission that a request requires: any one of `actions` on a resource."""
 
     kind: Kind
     name: str
@@ -85,10 +84,10 @@ class Need(NamedTuple):
 def make_rule(
     resource: str, actions: Iterable[str], sources: Iterable[str] = (), *, allow: bool = True
 ) -> Rule:
-    """Returns a rule from what people write, in its usual spelling.
+    """Validate user input and return it as a normalized rule.
 
     Raises:
-        InvalidParameterError: A part means nothing.
+        InvalidParameterError: The resource, an action or a source is invalid.
     """
     kind, colon, name = resource.strip().partition(":")
     if resource.strip() != "*":
@@ -119,18 +118,12 @@ def make_rule(
 
 
 def decide(rules: Collection[Rule], need: Need, source: str) -> bool:
-    """Whether rules allow what a request needs: one of its actions will do.
-
-    Args:
-        rules: Of one user.
-        need: What is asked for.
-        source: The address it comes from.
-    """
+    """Return whether a user's rules grant a permission for a request from address `source`."""
     return any(_allows(rules, need, action, source) for action in need.actions)
 
 
 def _allows(rules: Collection[Rule], need: Need, action: str, source: str) -> bool:
-    """Whether the rule decides for an action that names the resource most closely."""
+    """Return whether the most specific matching rule allows an action."""
     best: tuple[int, bool] | None = None
     for rule in rules:
         exactness = _exactness(rule.resource, need)
@@ -147,7 +140,7 @@ def _allows(rules: Collection[Rule], need: Need, action: str, source: str) -> bo
 
 
 def holds_from(rule: Rule, source: str) -> bool:
-    """Whether a rule says anything about requests from an address.
+    """Return whether a rule applies to requests from an address.
 
     If the address is unknown, denials apply and grants that are limited by address do not.
     """
@@ -157,9 +150,9 @@ def holds_from(rule: Rule, source: str) -> bool:
 
 
 def covers(held: Collection[Rule], granted: Rule) -> bool:
-    """Whether somebody with these rules may do all that a rule allows.
+    """Return whether the rules in `held` allow everything that `granted` allows.
 
-    A rule that denies him any part of it means no, whatever stands beside it.
+    Any overlapping Deny rule makes the result False, even if a more specific rule allows.
     """
     if any(
         not rule.allow and _meet(rule.resource, granted.resource) and _share_actions(rule, granted)
@@ -176,7 +169,7 @@ def covers(held: Collection[Rule], granted: Rule) -> bool:
 
 
 def gains(before: Collection[Rule], after: Collection[Rule]) -> list[Rule]:
-    """Returns the rules that allow somebody more after a change than before it."""
+    """Return the Allow rules that are new in `after`, or that overlap a removed Deny rule."""
     lifted = [rule for rule in before if not rule.allow and rule not in after]
     return [
         rule
@@ -187,14 +180,14 @@ def gains(before: Collection[Rule], after: Collection[Rule]) -> list[Rule]:
 
 
 def _contains(wide: str, narrow: str) -> bool:
-    """Whether a resource is part of another one."""
+    """Return whether the pattern `wide` includes the pattern `narrow`."""
     if wide.endswith("*"):
         return narrow.removesuffix("*").startswith(wide[:-1])
     return wide == narrow
 
 
 def _meet(one: str, other: str) -> bool:
-    """Whether two resources have something in common."""
+    """Return whether two resource patterns overlap."""
     return _contains(one, other) or _contains(other, one)
 
 
@@ -203,7 +196,7 @@ def _share_actions(one: Rule, other: Rule) -> bool:
 
 
 def _exactness(resource: str, need: Need) -> int:
-    """Returns how closely a rule names a resource; -1 if it does not."""
+    """Return how specifically a pattern matches a resource, or -1 if it does not match."""
     if resource == "*":
         return 0
     kind, _, name = resource.partition(":")
@@ -220,7 +213,7 @@ def _check_source(text: str) -> None:
     try:
         ip_network(text, strict=False)
     except ValueError:
-        rule = "an address, a network as 10.0.0.0/8, or 192.168.*"
+        rule = "an address, a network such as 10.0.0.0/8, or a prefix such as 192.168.*"
         raise InvalidParameterError(
             f"{text[:60]!r} is not a source address; write {rule}"
         ) from None

@@ -1,4 +1,4 @@
-"""Secrets in a form in which they may be stored: readable by the servers of one cluster only."""
+"""Encryption of stored user secrets with the cluster's seal key (AES-GCM)."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ _NONCE_BYTES = 12
 
 
 def seal(key: bytes, user: str, secret: str) -> bytes:
-    """Returns a user's secret, encrypted; each time another text."""
+    """Encrypt a user's secret with a random nonce, bound to the user name."""
     nonce = os.urandom(_NONCE_BYTES)
     return nonce + AESGCM(key).encrypt(nonce, secret.encode(), user.encode())
 
 
 def unseal(key: bytes, user: str, sealed: bytes) -> str:
-    """Returns the secret again.
+    """Decrypt a user's secret.
 
     Raises:
-        ConfigError: It was sealed by another key, or for another user.
+        ConfigError: The secret was encrypted with another key or for another user.
     """
     nonce, text = sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:]
     try:
         return AESGCM(key).decrypt(nonce, text, user.encode()).decode()
     except InvalidTag:
-        rule = "is not the one by which the users' secrets were stored"
+        rule = "is not the key that encrypted the stored user secrets"
         raise ConfigError("seal_key", "(hidden)", rule) from None

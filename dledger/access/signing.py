@@ -1,9 +1,8 @@
-"""Signatures: how one shows that one knows a secret.
+"""HMAC signatures for requests and logins.
 
-RocketMQ's clients sign each request: the values of all extension fields but the signature, in the
-order of their names, and the body. Ours sign a number that the server has made up, once for a
-connection. Neither hides anything: whoever can read or change what is on the wire needs TLS to be
-kept out.
+RocketMQ's clients sign each request: the values of all extension fields except the signature,
+sorted by name, followed by the body. dledger's clients sign a server nonce once per connection.
+Neither scheme encrypts anything; only TLS protects against eavesdropping and tampering.
 """
 
 from __future__ import annotations
@@ -14,27 +13,27 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache
 
 ACCESS_KEY, SIGNATURE, NONCE = "AccessKey", "Signature", "nonce"
-# Clients of 4.x up to this version leave a field out that they add afterwards.
+# 4.x clients up to this version add _UNIQUE_KEY_QUERY after signing.
 _WITHOUT_UNIQUE_KEY_QUERY = 399
 _ADDED_AFTER_SIGNING = ("__ZONE_NAME", "__ZONE_MODE")
 _LOGIN = b"dledger login "
 
 
 def sign(secret: str, fields: Mapping[str, str], body: bytes | memoryview = b"") -> str:
-    """Returns the signature of a request, as RocketMQ's clients make it."""
+    """Return a request's signature, computed as RocketMQ's clients do."""
     return base64.b64encode(_digest(secret, fields, body)).decode()
 
 
 def is_signed(
     secret: str, fields: Mapping[str, str], body: bytes | memoryview, *, version: int = 0
 ) -> bool:
-    """Whether a request carries the signature that its fields and a secret give.
+    """Return whether a request has a valid signature.
 
     Args:
-        secret: Of the user that the request names.
-        fields: As received.
-        body: As received.
-        version: Of the protocol, as the sender says.
+        secret: Secret of the user named in the request.
+        fields: Extension fields as received.
+        body: Body as received.
+        version: Protocol version declared by the sender.
     """
     given = fields.get(SIGNATURE, "").encode()
     if 0 < version <= _WITHOUT_UNIQUE_KEY_QUERY:
@@ -48,18 +47,18 @@ def is_signed(
 
 
 def sign_login(secret: str, nonce: str) -> str:
-    """Returns what answers a server's number."""
+    """Return the login signature for a server's nonce."""
     digest = hmac.digest(secret.encode(), _LOGIN + nonce.encode(), "sha256")
     return base64.b64encode(digest).decode()
 
 
 def answers_login(secret: str, nonce: str, signature: str) -> bool:
-    """Whether a signature answers a server's number."""
+    """Return whether a login signature is valid for a nonce."""
     return hmac.compare_digest(sign_login(secret, nonce).encode(), signature.encode())
 
 
 def is_signed_date(secret: str, date: str, signature: str) -> bool:
-    """Whether a call of gRPC is signed: upper-case or lower-case hex over its date."""
+    """Verify a gRPC call's signature: the HMAC of its date, in hexadecimal of either case."""
     digest = hmac.digest(secret.encode(), date.encode(), "sha1").hex()
     return hmac.compare_digest(digest.encode(), signature.lower().encode())
 
@@ -70,7 +69,7 @@ def _without(fields: Mapping[str, str], names: Collection[str]) -> Mapping[str, 
 
 @lru_cache(maxsize=1024)
 def _keyed(secret: str) -> hmac.HMAC:
-    """Returns the beginning of each signature by a secret, which costs as much as the rest."""
+    """Return a keyed HMAC to copy. Keying costs as much as the rest of a signature."""
     return hmac.new(secret.encode(), digestmod="sha1")
 
 

@@ -1,4 +1,4 @@
-"""A token in a file: by it somebody gets in who can neither sign nor log in, as Prometheus."""
+"""Bearer token authentication for clients that cannot sign or log in, such as Prometheus."""
 
 from __future__ import annotations
 
@@ -17,21 +17,20 @@ logger = logging.getLogger(__name__)
 
 
 class TokenFile:
-    """The token that a file holds now: it can be exchanged while the server runs."""
+    """A bearer token that is reloaded when its file changes."""
 
     def __init__(self, path: Path) -> None:
-        """Reads it.
+        """Read the token.
 
         Raises:
-            ConfigError: The file cannot be read, others than its owner can read it, or it holds no
-                token.
+            ConfigError: The file is unreadable, is readable by other users, or has no valid token.
         """
         self._path = path
         self._seen = (0, 0, 0)
         self._token = self._read()
 
     def is_shown(self, authorization: str) -> bool:
-        """Whether the header of a request, `Bearer TOKEN`, has the token."""
+        """Return whether an Authorization header, `Bearer TOKEN`, carries the token."""
         kind, _, shown = authorization.strip().partition(" ")
         self._renew()
         return kind.lower() == "bearer" and hmac.compare_digest(
@@ -39,7 +38,7 @@ class TokenFile:
         )
 
     def _renew(self) -> None:
-        """Reads the file again if it has changed; one that is of no use changes nothing."""
+        """Reload the file if it has changed. Keep the old token if the file is unusable."""
         try:
             if self._stamp() != self._seen:
                 self._token = self._read()

@@ -1,6 +1,6 @@
-"""The users of a broker group as it tells them to the cluster's other servers.
+"""Body of PUT_USERS, with which a broker group shares its users with other servers.
 
-Their secrets stay sealed: only who has the cluster's own credentials can use them.
+Secrets stay encrypted, so only holders of the cluster's own credentials can use them.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from dledger.errors import MalformedBodyError
 
 
 class SharedUser(msgspec.Struct, frozen=True, array_like=True):
-    """One user who may log in.
+    """A user who may log in.
 
     Attributes:
-        name: His name.
-        secrets: Those that count, sealed, with their ends in ms (0: never).
-        is_super: Whether he may do everything.
-        rules: What he may do otherwise.
+        name: The user name.
+        secrets: Valid secrets, encrypted, each with its expiry time in ms (0 for never).
+        is_super: Whether the user has all permissions.
+        rules: ACL rules of a user who is not a superuser.
     """
 
     name: str
@@ -33,17 +33,17 @@ _decoder = msgspec.msgpack.Decoder(tuple[SharedUser, ...])
 
 
 def encode_users(users: Iterable[SharedUser]) -> bytes:
-    """Returns the body of a PUT_USERS: msgpack."""
+    """Encode the body of PUT_USERS as MessagePack."""
     return msgspec.msgpack.encode(tuple(users))
 
 
 def decode_users(data: bytes | memoryview) -> tuple[SharedUser, ...]:
-    """Returns the users in a PUT_USERS.
+    """Decode the body of PUT_USERS.
 
     Raises:
-        MalformedBodyError: It is none.
+        MalformedBodyError: The body is malformed.
     """
     try:
         return _decoder.decode(data)
     except msgspec.DecodeError as error:
-        raise MalformedBodyError(f"these are no users: {error}") from error
+        raise MalformedBodyError(f"malformed user list: {error}") from error

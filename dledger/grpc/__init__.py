@@ -1,1 +1,1 @@
-"""gRPC as RocketMQ's 5.x clients speak it: HTTP/2 and framing, and the messages they send."""
+"""HTTP/2, gRPC framing and the message definitions for RocketMQ's 5.x clients."""

@@ -1,6 +1,6 @@
-"""What lies between the wire of gRPC and a service: calls, and who answers them.
+"""Interfaces between the gRPC transport and a service.
 
-Everything here happens on the event loop, by callbacks: a unary call costs no task.
+All methods are called on the event loop. They use callbacks, so a unary call needs no task.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dledger.errors import DLedgerError
 
 
 class GrpcStatus(IntEnum):
-    """How a call ends on the wire. A service that puts errors into its answers ends with OK."""
+    """gRPC status codes. A service that reports errors in its response messages uses OK."""
 
     OK = 0
     CANCELLED = 1
@@ -31,7 +31,7 @@ class GrpcStatus(IntEnum):
 
 
 class GrpcError(DLedgerError):
-    """A call ends with another status than OK. A service may raise it to end a call."""
+    """A gRPC status other than OK. A service can raise it to end a call."""
 
     def __init__(self, status: int, text: str) -> None:
         try:
@@ -44,23 +44,22 @@ class GrpcError(DLedgerError):
 
 
 class Call(Protocol):
-    """One call of a client, until it is ended.
+    """Server-side view of one call.
 
-    On a call that has ended, or whose client has gone, `write`, `end` and `reply` do nothing.
+    `write`, `end` and `reply` do nothing once the call has ended or the client has disconnected.
 
     Attributes:
-        method: Without the service's name, like "SendMessage"; that of another service with it,
-            like "/grpc.health.v1.Health/Check".
-        metadata: What the client sent beside the message; names in lower case, "-bin" values still
-            in base64.
+        method: Method name, such as "SendMessage". For other services it is the full path, such as
+            "/grpc.health.v1.Health/Check".
+        metadata: Request metadata. Names are lowercase, and "-bin" values are still base64.
         peer: The client's "host:port".
-        is_private: Whether it came by TLS.
-        is_over: Whether nobody hears an answer any more.
-        deadline: The loop's time at which the client gives up; `math.inf` without one.
-        on_closed: For the service to set. Called once if the client does not get the whole answer:
-            it cancels or goes, its deadline passes, or it leaves more unread than the limit. After
-            `end` that may be while something waits to be written, and if the client cancels up to
-            a second later; `reply` ends the wait.
+        is_private: Whether the connection uses TLS.
+        is_over: Whether the call has ended, so that nothing more can be sent.
+        deadline: The client's deadline in loop time, or `math.inf`.
+        on_closed: Optional callback, set by the service. It is called once if the client does not
+            receive the complete response: on cancellation, disconnection, an expired deadline or
+            too much unread data. After `end`, it can still be called while data is buffered, or for
+            a cancellation up to a second later. `reply` clears it.
     """
 
     method: str
@@ -73,62 +72,64 @@ class Call(Protocol):
 
     @property
     def connection(self) -> object:
-        """The HTTP/2 connection: equal for calls that share it."""
+        """The HTTP/2 connection. Calls on the same connection return equal objects."""
         ...
 
     @property
     def unwritten_bytes(self) -> int:
-        """What was written to this call and has not left for the socket yet."""
+        """Bytes written to this call that are still buffered."""
         ...
 
     def write(self, message: bytes) -> None:
-        """Sends one message of the answer; it waits here until the client has room for it."""
+        """Send one response message. It is buffered until flow control allows sending."""
         ...
 
     def end(self, status: int = GrpcStatus.OK, text: str = "") -> None:
-        """Ends the call behind what was written."""
+        """End the call after all buffered messages."""
         ...
 
     def reply(self, message: bytes) -> None:
-        """Writes the only message of an answer and ends the call with OK: the short way."""
+        """Send one response message and end the call with OK. Faster than `write` and `end`."""
         ...
 
     def flush(self) -> None:
-        """Sends what was written to the connection now; otherwise it leaves when the turn ends."""
+        """Write the connection's output now instead of at the end of the loop iteration."""
         ...
 
 
 class Stream(Protocol):
-    """Takes the messages of a client that sends several in one call."""
+    """Receiver of the messages of a client-streaming call."""
 
     def on_message(self, message: bytes) -> None:
-        """Takes the next message."""
+        """Handle the next request message."""
         ...
 
     def on_half_closed(self) -> None:
-        """Is told that no more will come. The call stays open until the service ends it."""
+        """Handle the end of the request stream. The call stays open until the service ends it."""
         ...
 
 
 class Service(Protocol):
-    """Answers calls. An exception ends the call: a `GrpcError` with its status, any other with
-    INTERNAL and one ERROR line.
+    """A gRPC service.
+
+    An exception ends the call. A `GrpcError` supplies the status; any other exception is logged and
+    results in INTERNAL.
 
     Attributes:
-        streams: Methods whose clients send several messages, and those of other services that are
-            answered here too; all others go to `unary`.
+        streams: Methods dispatched to `open_stream`: client-streaming methods and the supported
+            methods of other services. All other methods go to `unary`.
     """
 
     streams: frozenset[str]
 
     def unary(self, call: Call, message: bytes) -> None:
-        """Takes a call with its only message; answers now or later, with one message or many."""
+        """Handle a one-message request. Respond now or later, with one or more messages."""
         ...
 
     def open_stream(self, call: Call) -> Stream:
-        """Takes a call of one of `streams`, before its first message."""
+        """Start a call to a method in `streams`, before its first message arrives."""
         ...
 
     def connection_lost(self, connection: object) -> None:
-        """Is told once that a connection is gone, after `on_closed` of the calls it had."""
+        """Handle a closed connection. Called once, after `on_closed` of its calls."""
         ...

@@ -1,4 +1,4 @@
-"""Numbers of the protocol that 5.x clients speak: what the integer fields of `definitions` mean."""
+"""Enums for the integer fields of RocketMQ's 5.x protocol (`definitions_pb2`)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import IntEnum
 
 
 class Code(IntEnum):
-    """What has become of a request: the code of a `Status`."""
+    """Result code in a `Status` message."""
 
     OK = 20000
     MULTIPLE_RESULTS = 30000
@@ -64,7 +64,7 @@ class Code(IntEnum):
 
 
 class ClientType(IntEnum):
-    """What a client does."""
+    """Role of a client."""
 
     UNSPECIFIED = 0
     PRODUCER = 1
@@ -76,7 +76,7 @@ class ClientType(IntEnum):
 
 
 class Language(IntEnum):
-    """What a client is written in."""
+    """Programming language of a client."""
 
     UNSPECIFIED = 0
     JAVA = 1
@@ -94,7 +94,7 @@ class Language(IntEnum):
 
 
 class AddressScheme(IntEnum):
-    """What the hosts of `Endpoints` are."""
+    """Address type of the hosts in `Endpoints`."""
 
     UNSPECIFIED = 0
     IPV4 = 1
@@ -103,7 +103,7 @@ class AddressScheme(IntEnum):
 
 
 class QueuePermission(IntEnum):
-    """What a queue may be used for."""
+    """Read and write permission of a queue."""
 
     UNSPECIFIED = 0
     NONE = 1
@@ -113,7 +113,7 @@ class QueuePermission(IntEnum):
 
 
 class MessageType(IntEnum):
-    """What is special about a message."""
+    """Delivery semantics of a message."""
 
     UNSPECIFIED = 0
     NORMAL = 1
@@ -125,7 +125,7 @@ class MessageType(IntEnum):
 
 
 class Encoding(IntEnum):
-    """How a body is compressed."""
+    """Compression of a message body."""
 
     UNSPECIFIED = 0
     IDENTITY = 1
@@ -133,7 +133,7 @@ class Encoding(IntEnum):
 
 
 class DigestType(IntEnum):
-    """What the checksum of a body is."""
+    """Checksum algorithm of a message body."""
 
     UNSPECIFIED = 0
     CRC32 = 1
@@ -142,7 +142,7 @@ class DigestType(IntEnum):
 
 
 class FilterType(IntEnum):
-    """What language a filter is written in."""
+    """Language of a filter expression."""
 
     UNSPECIFIED = 0
     TAG = 1
@@ -150,7 +150,7 @@ class FilterType(IntEnum):
 
 
 class TransactionResolution(IntEnum):
-    """How a transaction ends."""
+    """Outcome of a transaction."""
 
     UNSPECIFIED = 0
     COMMIT = 1
@@ -158,7 +158,7 @@ class TransactionResolution(IntEnum):
 
 
 class TransactionSource(IntEnum):
-    """Whether a producer ends a transaction by itself, or because it was asked."""
+    """Trigger for ending a transaction: the producer itself or a broker's check."""
 
     UNSPECIFIED = 0
     CLIENT = 1
@@ -166,7 +166,7 @@ class TransactionSource(IntEnum):
 
 
 class QueryOffsetPolicy(IntEnum):
-    """Which offset of a queue is asked for."""
+    """The queue offset to query."""
 
     BEGINNING = 0
     END = 1
@@ -174,7 +174,7 @@ class QueryOffsetPolicy(IntEnum):
 
 
 class LiteSubscriptionAction(IntEnum):
-    """How the set of a lite consumer changes."""
+    """Kind of change to a lite consumer's subscriptions."""
 
     PARTIAL_ADD = 0
     PARTIAL_REMOVE = 1
@@ -183,7 +183,7 @@ class LiteSubscriptionAction(IntEnum):
 
 
 class OffsetPolicy(IntEnum):
-    """Where a lite consumer begins."""
+    """Initial offset of a lite consumer."""
 
     LAST = 0
     MIN = 1

@@ -1,7 +1,7 @@
-"""One end of an HTTP/2 connection, the same for servers and clients (RFC 9113).
+"""HTTP/2 connection logic shared by servers and clients (RFC 9113).
 
-All that is sent during one turn of the event loop becomes one write. What waits for the peer's
-flow control stays with its stream, by reference.
+All output of one loop iteration is coalesced into one write. Data blocked by flow control is
+buffered on its stream, by reference.
 """
 
 from __future__ import annotations
@@ -43,46 +43,46 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# What the peer may send before we let it send more. We always take what comes at once, so that
-# these save round trips, not memory: that has limits of its own.
+# Receive windows. Incoming data is always consumed immediately, so large windows save round trips.
+# Memory is bounded by separate limits.
 STREAM_WINDOW: Final = 1024 * 1024
 CONNECTION_WINDOW: Final = 16 * 1024 * 1024
 
-HEADER_BYTES_MAX: Final = 32 * 1024  # of one header block; a longer one costs its call
-_BLOCK_BYTES_MAX = 256 * 1024  # and beyond this the connection: a table may depend on it
+HEADER_BYTES_MAX: Final = 32 * 1024  # a larger header block fails its call
+_BLOCK_BYTES_MAX = 256 * 1024  # a larger one closes the connection: HPACK cannot skip a block
 _CONTINUATIONS_MAX = 32
 _WRITE_HIGH_WATER_BYTES = 1024 * 1024
-_AT_ONCE_BYTES = 256 * 1024  # of waiting data, in one write
+_AT_ONCE_BYTES = 256 * 1024  # stream data per write
 _CLOSE_TIMEOUT_S = 5.0
-# Frames that ask for nothing but cost something, within one second of `look`.
+# Limit on frames that do no useful work, per one-second `check_timeouts` interval.
 _IDLE_FRAMES_MAX = 10_000
 
-# Plain numbers are compared sooner.
+# Plain ints compare faster than enum members.
 _DATA, _HEADERS = int(FrameType.DATA), int(FrameType.HEADERS)
 _CONTINUATION = int(FrameType.CONTINUATION)
-_ANY = END_STREAM | PRIORITY  # whether these flags are set or not
+_ANY = END_STREAM | PRIORITY  # flags that the HEADERS fast path accepts either way
 _HEAD_OF = HEAD.unpack_from
 
 
 class Stream:
-    """One call on a connection: what it still has to send, and what has come of its messages."""
+    """An HTTP/2 stream with its send buffer and message decoder."""
 
     decoder: MessageDecoder | None = None
-    has_heard_all = False  # the peer has ended its direction
-    is_over = False  # nothing can be sent any more
-    received_bytes = 0  # since the peer was last allowed more
-    unwritten_bytes = 0  # that wait for the peer's flow control, or for this turn to end
-    _last = b""  # what ends our direction, behind the data that waits
-    _ends_with_data = False  # or that the last frame of data does
+    has_heard_all = False  # the peer has sent END_STREAM
+    is_over = False  # nothing more can be sent
+    received_bytes = 0  # since the last WINDOW_UPDATE
+    unwritten_bytes = 0  # buffered for flow control or until the end of the loop iteration
+    _last = b""  # final frame, sent after the buffered data
+    _ends_with_data = False  # set END_STREAM on the last DATA frame instead
 
     def __init__(self, connection: Connection[Any], stream_id: int) -> None:
         self.connection = connection
         self.id = stream_id
-        self.window = connection.stream_window  # what the peer lets us send
+        self.window = connection.stream_window  # send window
         self._waiting: deque[bytes | memoryview] | None = None
 
     def send(self, data: bytes) -> None:
-        """Sends data, once the peer has room for it."""
+        """Buffer data to be sent as flow control allows."""
         if self._waiting is None:
             self._waiting = deque()
         self._waiting.append(data)
@@ -91,27 +91,27 @@ class Stream:
         self.connection.has_data(self)
 
     def finish(self, last: bytes) -> None:
-        """Sends a frame that ends our direction, behind all data."""
+        """Send the stream's final frame after all buffered data."""
         self._last = last
         self.is_over = True
         self.connection.has_data(self)
 
     def finish_with_data(self) -> bool:
-        """Ends our direction with the data that waits; returns False if there is none."""
+        """Set END_STREAM on the last buffered data. Return False if nothing is buffered."""
         if not self._waiting:
             return False
         self._ends_with_data = self.is_over = True
         return True
 
     def drain(self, out: list[bytes | memoryview], room: int) -> int:
-        """Moves waiting data into frames.
+        """Move buffered data into one DATA frame.
 
         Args:
-            out: Gets the frames, in pieces.
-            room: What the connection may send.
+            out: Receives the pieces of the frame.
+            available: The connection's send window.
 
         Returns:
-            How many bytes of data; 0 if none may be sent now, or none wait.
+            The number of data bytes moved. 0 if nothing is buffered or a window is exhausted.
         """
         waiting = self._waiting
         room = min(room, self.window, FRAME_BYTES_MAX)
@@ -139,14 +139,14 @@ class Stream:
         return size
 
     def take_last(self) -> bytes:
-        """Returns what ends our direction, if it is its turn; once."""
+        """Return the final frame once, after all data has been sent. Otherwise return `b""`."""
         if self._waiting:
             return b""
         last, self._last = self._last, b""
         return last
 
     def cut(self) -> None:
-        """Drops what waits: the peer does not want it any more."""
+        """Discard the send buffer and mark the stream as ended."""
         self.is_over = True
         self._waiting = None
         self._last = b""
@@ -158,53 +158,53 @@ S = TypeVar("S", bound=Stream)
 
 
 class Connection(asyncio.Protocol, Generic[S]):
-    """What both ends do. Everything happens on the event loop."""
+    """Base class of both ends of an HTTP/2 connection. Use only on its event loop."""
 
     def __init__(self) -> None:
         self.peer = ""
         self.is_private = False
         self.streams: dict[int, S] = {}
-        self.stream_window = WINDOW_DEFAULT  # what the peer lets each new stream send
-        self.waiting_bytes = 0  # data of all streams that the peer has no room for yet
+        self.stream_window = WINDOW_DEFAULT  # initial send window of new streams
+        self.waiting_bytes = 0  # buffered data of all streams
         self.is_closing = False
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._fields = HeaderDecoder()
-        self._rest = b""  # the beginning of a frame
+        self._rest = b""  # unprocessed input
         self._is_greeted = False
-        self._block: tuple[int, int, bytearray] | None = None  # stream, flags: more will follow
+        # partial header block: id, flags, data
+        self._block: tuple[int, int, bytearray] | None = None
         self._continuations = 0
-        self._last_id = 0  # the newest stream that the client has opened
-        self._last_taken: int | None = None  # the same as the client was told when we took no more
-        self._received = 0  # since the peer was last allowed more
-        self._window = WINDOW_DEFAULT  # what the peer lets us send over all streams
-        self._ready: dict[S, None] = {}  # streams with something to send
+        self._last_id = 0  # highest stream id opened by the client
+        self._last_taken: int | None = None  # last stream id announced in GOAWAY
+        self._received = 0  # since the last WINDOW_UPDATE
+        self._window = WINDOW_DEFAULT  # connection-level send window
+        self._ready: dict[S, None] = {}  # streams with buffered output
         self._out: list[bytes | memoryview] = []
         self._is_write_paused = False
-        self._block_prefix = b""  # of the next header block that we send
+        self._block_prefix = b""  # prepended to the next outgoing header block
         self._was_heard = True
         self._idle_frames = 0
 
-    # --- for owners -------------------------------------------------------------------------
+    # --- public interface ---
 
     def has_data(self, stream: S) -> None:
-        """Is told that a stream has something to send."""
+        """Schedule a stream's buffered output for sending."""
         self._ready[stream] = None
         if not self._out:
             self._write(b"")
 
     def reset(self, stream: S, code: ErrorCode) -> None:
-        """Ends a stream at once, in both directions."""
+        """Terminate a stream with RST_STREAM."""
         stream.cut()
         self._write(encode_reset(stream.id, code))
         self._forget(stream)
 
     def close(self, code: ErrorCode = ErrorCode.NO_ERROR, text: str = "") -> None:
-        """Says why, writes what was accepted and closes.
+        """Send GOAWAY, flush and close gracefully.
 
-        What the peer still sends is thrown away until it has closed, too: if we closed at once,
-        the system would answer unread bytes with a reset, which takes from the peer what it has
-        not read yet.
+        Input is discarded until the peer closes too. Closing with unread input would send a TCP
+        reset, which discards data that the peer has not read yet.
         """
         transport = self._transport
         if self.is_closing or transport is None:
@@ -225,52 +225,52 @@ class Connection(asyncio.Protocol, Generic[S]):
         self._loop.call_later(_CLOSE_TIMEOUT_S, self.abort)
 
     def abort(self) -> None:
-        """Cuts the connection, if it is still there."""
+        """Abort the connection if it is still open."""
         if self._transport is not None:
             self.is_closing = True
             self._transport.abort()
 
-    # --- for subclasses ---------------------------------------------------------------------
+    # --- hooks for subclasses ---
 
     def _greet(self, data: bytes) -> bytes | None:
-        """Takes the first bytes of the peer; returns those behind its greeting, None if too few."""
+        """Consume the connection preface. Return the remaining bytes, or None if incomplete."""
         raise NotImplementedError
 
     def _may_go_on(self) -> bool:
-        """Whether the next frame is to be taken now; if not, somebody goes on later."""
+        """Return whether to process the next frame now. If not, the subclass must resume later."""
         return True
 
     def _on_headers(self, stream_id: int, fields: list[Field], is_last: bool) -> None:
-        """Takes a header block."""
+        """Handle a decoded header block."""
         raise NotImplementedError
 
     def _on_long_headers(self, stream_id: int, size: int, is_last: bool) -> None:
-        """Is told of a header block that is too long to be taken."""
+        """Handle a header block that exceeds `HEADER_BYTES_MAX`."""
         raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, f"a header block of {size} bytes")
 
     def _on_data(self, stream: S, data: bytes, is_last: bool) -> None:
-        """Takes data of an open stream."""
+        """Handle data on an open stream."""
         raise NotImplementedError
 
     def _on_reset(self, stream: S, code: int) -> None:
-        """Is told that the peer has ended a stream; it is forgotten already."""
+        """Handle the reset of a stream, which has already been removed."""
         raise NotImplementedError
 
     def _on_late_reset(self, stream_id: int, code: int) -> None:
-        """Is told that the peer has ended a stream that had ended here."""
+        """Handle RST_STREAM for a stream that was already closed locally."""
 
     def _on_goaway(self, last_id: int, code: int, text: str) -> None:
-        """Is told that the peer takes no new streams."""
+        """Handle GOAWAY."""
 
     def _forget(self, stream: S) -> None:
-        """Is told that a stream is over for both ends."""
+        """Remove a closed stream."""
         self.streams.pop(stream.id, None)
         self._ready.pop(stream, None)
 
     # --- asyncio.Protocol -------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Takes the transport."""
+        """Store the transport and the peer's address."""
         self._transport = transport  # type: ignore[assignment]
         peer: Any = transport.get_extra_info("peername")
         if isinstance(peer, (tuple, list)) and len(peer) >= 2:
@@ -279,7 +279,7 @@ class Connection(asyncio.Protocol, Generic[S]):
         transport.set_write_buffer_limits(high=_WRITE_HIGH_WATER_BYTES)  # type: ignore[attr-defined]
 
     def data_received(self, data: bytes) -> None:
-        """Takes bytes from the peer."""
+        """Process received bytes. A protocol error closes the connection."""
         if self.is_closing:
             return
         self._was_heard = True
@@ -299,13 +299,13 @@ class Connection(asyncio.Protocol, Generic[S]):
             self.close(error.code, str(error))
 
     def pause_writing(self) -> None:
-        """Reads nothing more from a peer that does not take what we write."""
+        """Stop reading from a peer that is not reading its responses."""
         self._is_write_paused = True
         if self._transport is not None and not self.is_closing:
             self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        """Goes on."""
+        """Resume reading and sending."""
         self._is_write_paused = False
         if self._transport is not None and not self.is_closing:
             self._transport.resume_reading()
@@ -313,7 +313,7 @@ class Connection(asyncio.Protocol, Generic[S]):
                 self._write(b"")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Ends all streams."""
+        """Discard all buffered output."""
         self.is_closing = True
         self._transport = None
         self._out.clear()
@@ -322,7 +322,7 @@ class Connection(asyncio.Protocol, Generic[S]):
     # --- reading ----------------------------------------------------------------------------
 
     def _take_frames(self, data: bytes) -> bytes:
-        """Handles all whole frames; returns what is left."""
+        """Process complete frames and return the unprocessed bytes."""
         at, end = 0, len(data)
         while end - at >= HEAD_BYTES:
             high, low, kind, flags, stream_id = _HEAD_OF(data, at)
@@ -341,7 +341,7 @@ class Connection(asyncio.Protocol, Generic[S]):
             if kind == _DATA:
                 self._take_data(stream_id & WINDOW_MAX, flags, data[start:at])
             elif kind == _HEADERS and flags | _ANY == END_HEADERS | _ANY:
-                # Java's client gives all its streams one priority, which nobody needs.
+                # The Java client sets a priority on every stream. Skip it.
                 block = data[start + PRIORITY_BYTES if flags & PRIORITY else start : at]
                 fields = self._fields.decode(block)
                 self._on_headers(stream_id & WINDOW_MAX, fields, bool(flags & END_STREAM))
@@ -363,9 +363,9 @@ class Connection(asyncio.Protocol, Generic[S]):
             if stream_id > self._last_id or not stream_id:
                 raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"data on stream {stream_id}, not open")
             self._count_idle()
-            return  # it has ended here, which the peer did not know yet
+            return  # closed locally before the peer learned of it
         if stream.has_heard_all:
-            raise Http2Error(ErrorCode.STREAM_CLOSED, f"data behind the end of stream {stream_id}")
+            raise Http2Error(ErrorCode.STREAM_CLOSED, f"data after the end of stream {stream_id}")
         size = len(data)
         if flags & PADDED:
             data = without_padding(data)
@@ -412,9 +412,9 @@ class Connection(asyncio.Protocol, Generic[S]):
             last_id, code = struct.unpack_from(">LL", payload)
             self._on_goaway(last_id & WINDOW_MAX, code, payload[8:].decode(errors="replace"))
         elif kind == FrameType.PUSH_PROMISE:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE is not taken")
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE is not supported")
         else:
-            self._count_idle()  # PRIORITY, or a type of the future
+            self._count_idle()  # PRIORITY or an unknown frame type
             if kind == FrameType.PRIORITY:
                 _check(len(payload) == PRIORITY_BYTES, "PRIORITY", ErrorCode.FRAME_SIZE_ERROR)
                 _check(stream_id, "PRIORITY")
@@ -422,7 +422,7 @@ class Connection(asyncio.Protocol, Generic[S]):
     def _count_idle(self) -> None:
         self._idle_frames += 1
         if self._idle_frames > _IDLE_FRAMES_MAX:
-            text = f"more than {_IDLE_FRAMES_MAX} frames in a second that ask for nothing"
+            text = f"more than {_IDLE_FRAMES_MAX} control or empty frames in a second"
             raise Http2Error(ErrorCode.ENHANCE_YOUR_CALM, text)
 
     def _begin_block(self, flags: int, stream_id: int, payload: bytes) -> None:
@@ -438,7 +438,7 @@ class Connection(asyncio.Protocol, Generic[S]):
     def _continue_block(self, flags: int, stream_id: int, payload: bytes) -> None:
         block = self._block
         if block is None or block[0] != stream_id:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "CONTINUATION of no header block")
+            raise Http2Error(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without a header block")
         block[2].extend(payload)
         self._continuations += 1
         if len(block[2]) > _BLOCK_BYTES_MAX or self._continuations > _CONTINUATIONS_MAX:
@@ -462,7 +462,7 @@ class Connection(asyncio.Protocol, Generic[S]):
         if not stream_id:
             self._window += size
             if not size or self._window > WINDOW_MAX:
-                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, f"a window grows by {size}")
+                raise Http2Error(ErrorCode.FLOW_CONTROL_ERROR, f"invalid window increment {size}")
         else:
             stream = self.streams.get(stream_id)
             if stream is None:
@@ -477,7 +477,7 @@ class Connection(asyncio.Protocol, Generic[S]):
             self._write(b"")
 
     def _on_broken(self, stream: S, code: ErrorCode) -> None:
-        """Ends a stream on which the peer has broken the protocol."""
+        """Reset a stream after a stream error by the peer."""
         self.reset(stream, code)
         self._on_reset(stream, code)
 
@@ -500,7 +500,8 @@ class Connection(asyncio.Protocol, Generic[S]):
             if self._ready:
                 self._write(b"")
         elif name == Setting.HEADER_TABLE_SIZE:
-            # We never use the table; some peers want to be told so when they make it smaller.
+            # The encoder never uses the dynamic table, but some peers require a size update after
+            # they reduce the limit.
             if value < TABLE_BYTES:
                 self._block_prefix = NO_TABLE
         elif name == Setting.ENABLE_PUSH:
@@ -511,20 +512,20 @@ class Connection(asyncio.Protocol, Generic[S]):
     # --- writing ----------------------------------------------------------------------------
 
     def _encode_headers(self, stream_id: int, flags: int, block: bytes) -> bytes:
-        """Returns a header block in one frame; ours are short."""
+        """Encode a header block as one HEADERS frame. Outgoing blocks never need CONTINUATION."""
         if self._block_prefix:
             block = self._block_prefix + block
             self._block_prefix = b""
         return encode_frame(_HEADERS, flags | END_HEADERS, stream_id, block)
 
     def _write(self, data: bytes) -> None:
-        """Adds to what leaves at the end of the turn."""
+        """Buffer output until the end of the loop iteration."""
         if not self._out:
             self._loop.call_soon(self.flush)
         self._out.append(data)
 
     def flush(self) -> None:
-        """Gives everything gathered to the transport in one call."""
+        """Write all buffered output in one call."""
         transport = self._transport
         if transport is None or self.is_closing:
             return
@@ -536,7 +537,7 @@ class Connection(asyncio.Protocol, Generic[S]):
             transport.write(b"".join(out))
 
     def _send_waiting(self, out: list[bytes | memoryview]) -> None:
-        """Adds a frame of each stream in turn, as long as the peer has room."""
+        """Append DATA frames from the ready streams, round robin, as flow control allows."""
         sent, is_moving = 0, True
         while is_moving and sent < _AT_ONCE_BYTES:
             is_moving = False
@@ -553,10 +554,10 @@ class Connection(asyncio.Protocol, Generic[S]):
                         out.append(last)
                         self._on_finished(stream)
         if is_moving and self._ready:
-            self._write(b"")  # more, once the loop has had its turn
+            self._write(b"")  # continue in the next loop iteration
 
     def _on_finished(self, stream: S) -> None:
-        """Is told that our direction of a stream has ended."""
+        """Handle the sending of a stream's final frame."""
         if stream.has_heard_all:
             self._forget(stream)
 

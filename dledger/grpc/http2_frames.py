@@ -1,4 +1,4 @@
-"""HTTP/2's frames (RFC 9113, section 4) and the codes in them."""
+"""HTTP/2 frame encoding and constants (RFC 9113, section 4)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from dledger.errors import RemoteProtocolError
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-# What every end must take, and all that we take and send: larger ones would save nothing.
+# The size that every endpoint must accept. Larger frames would gain nothing.
 FRAME_BYTES_MAX: Final = 16_384
 WINDOW_DEFAULT: Final = 65_535
 WINDOW_MAX: Final = 2**31 - 1
@@ -25,7 +25,7 @@ HEAD_BYTES: Final = HEAD.size
 
 
 class FrameType(IntEnum):
-    """What a frame is."""
+    """Frame types (RFC 9113, section 6)."""
 
     DATA = 0
     HEADERS = 1
@@ -39,17 +39,17 @@ class FrameType(IntEnum):
     CONTINUATION = 9
 
 
-# Flags; ACK is that of SETTINGS and PING.
+# Frame flags. ACK applies to SETTINGS and PING.
 ACK: Final = 0x1
 END_STREAM: Final = 0x1
 END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
 PRIORITY: Final = 0x20
-PRIORITY_BYTES: Final = 5  # of a frame with that flag, before the header block
+PRIORITY_BYTES: Final = 5  # priority fields that precede the header block if PRIORITY is set
 
 
 class Setting(IntEnum):
-    """What an end tells the other about itself."""
+    """Identifiers in a SETTINGS frame."""
 
     HEADER_TABLE_SIZE = 1
     ENABLE_PUSH = 2
@@ -60,7 +60,7 @@ class Setting(IntEnum):
 
 
 class ErrorCode(IntEnum):
-    """Why a stream or a connection ends."""
+    """Error codes of RST_STREAM and GOAWAY."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -79,7 +79,7 @@ class ErrorCode(IntEnum):
 
 
 class Http2Error(RemoteProtocolError):
-    """The peer broke the protocol or a limit, so that the connection cannot go on."""
+    """A connection error: the peer violated the protocol or a limit."""
 
     def __init__(self, code: ErrorCode, text: str) -> None:
         super().__init__(text)
@@ -87,44 +87,44 @@ class Http2Error(RemoteProtocolError):
 
 
 def encode_frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
-    """Returns a whole frame."""
+    """Encode a frame."""
     size = len(payload)
     return HEAD.pack(size >> 16, size & 0xFFFF, kind, flags, stream_id) + payload
 
 
 def encode_settings(settings: dict[Setting, int]) -> bytes:
-    """Returns a SETTINGS frame."""
+    """Encode a SETTINGS frame."""
     payload = b"".join(struct.pack(">HL", name, value) for name, value in settings.items())
     return encode_frame(FrameType.SETTINGS, 0, 0, payload)
 
 
 def encode_window_update(stream_id: int, size_bytes: int) -> bytes:
-    """Returns the frame that lets the peer send so many bytes more; stream 0 is the connection."""
+    """Encode a WINDOW_UPDATE frame. Stream 0 stands for the connection."""
     return encode_frame(FrameType.WINDOW_UPDATE, 0, stream_id, size_bytes.to_bytes(4, "big"))
 
 
 def encode_reset(stream_id: int, code: ErrorCode) -> bytes:
-    """Returns the frame that ends a stream at once."""
+    """Encode a RST_STREAM frame."""
     return encode_frame(FrameType.RST_STREAM, 0, stream_id, code.to_bytes(4, "big"))
 
 
 def encode_goaway(last_id: int, code: ErrorCode, text: str = "") -> bytes:
-    """Returns the frame after which no new stream is taken.
+    """Encode a GOAWAY frame.
 
     Args:
-        last_id: Of the streams that were taken; those after it certainly had no effect.
-        code: Why.
-        text: The same for people.
+        last_id: Highest stream id accepted. Later streams were not processed.
+        code: Reason for closing.
+        text: Debug data, truncated to 1,024 bytes.
     """
     payload = struct.pack(">LL", last_id, code) + text.encode()[:1024]
     return encode_frame(FrameType.GOAWAY, 0, 0, payload)
 
 
 def without_padding(payload: bytes) -> bytes:
-    """Returns what a frame with the flag `PADDED` carries.
+    """Strip the padding from the payload of a `PADDED` frame.
 
     Raises:
-        Http2Error: There is more padding than frame.
+        Http2Error: The padding is longer than the payload.
     """
     if not payload or payload[0] >= len(payload):
         raise Http2Error(ErrorCode.PROTOCOL_ERROR, "a frame with more padding than content")

@@ -1,4 +1,4 @@
-"""How messages of gRPC lie in the data of a stream: each behind 5 bytes.
+"""gRPC's length-prefixed message framing.
 
     0            1                  5
     +------------+------------------+---------+
@@ -6,8 +6,8 @@
     +------------+------------------+---------+
       1 byte       uint32, big endian
 
-Messages need not begin or end where a frame of HTTP/2 does. A compressed one is taken if the call's
-`grpc-encoding` is gzip.
+Message boundaries are independent of HTTP/2 frame boundaries. Compressed messages are accepted if
+the call's `grpc-encoding` is gzip.
 """
 
 from __future__ import annotations
@@ -20,40 +20,40 @@ from dledger.grpc.calls import GrpcError, GrpcStatus
 
 PREFIX: Final = struct.Struct(">BL")
 PREFIX_BYTES: Final = PREFIX.size
-ENCODINGS: Final = "identity,gzip"  # what we take
+ENCODINGS: Final = "identity,gzip"  # value of grpc-accept-encoding
 _GZIP_BITS: Final = 31
 
 
 class MessageDecoder:
-    """Cuts what arrives on one stream into messages."""
+    """Incremental decoder that splits the data of one stream into messages."""
 
     __slots__ = ("_encoding", "_head", "_is_compressed", "_message", "_missing", "_size_max")
 
     def __init__(self, size_max: int, encoding: str = "identity") -> None:
-        """Takes a limit, also on what comes of a compressed message, and how that is written."""
+        """Create a decoder. `size_max` applies both before and after decompression."""
         self._size_max = size_max
         self._encoding = encoding
-        self._is_compressed = 0  # whether the one is that is not whole
-        self._head = b""  # the beginning of a prefix
-        self._message = bytearray()  # what has come of one whose prefix was read
-        self._missing = 0  # of that message
+        self._is_compressed = 0  # flag of the partial message
+        self._head = b""  # partial prefix
+        self._message = bytearray()  # partial message
+        self._missing = 0  # bytes that the partial message still needs
 
     @property
     def held_bytes(self) -> int:
-        """What has come of a message that is not whole."""
+        """Buffered bytes of a partial message."""
         return len(self._message)
 
     @property
     def is_between(self) -> bool:
-        """Whether all that came were whole messages."""
+        """Whether the data received so far ends at a message boundary."""
         return not self._head and not self._missing
 
     def receive(self, data: bytes) -> list[bytes]:
-        """Returns the messages that this completes.
+        """Consume data and return the messages that it completes.
 
         Raises:
-            GrpcError: A message is compressed in a way that we do not offer to take, or larger
-                than the limit; nothing was kept of it. The stream cannot go on.
+            GrpcError: A message uses an unsupported encoding or exceeds the size limit. The message
+                is not buffered, and the stream cannot continue.
         """
         messages: list[bytes] = []
         at = 0
@@ -71,7 +71,9 @@ class MessageDecoder:
         while len(data) - at >= PREFIX_BYTES:
             is_compressed, size = PREFIX.unpack_from(data, at)
             if is_compressed and self._encoding != "gzip":
-                text = f"grpc-encoding {self._encoding[:40]} is not taken, only {ENCODINGS}"
+                text = (
+                    f"unsupported grpc-encoding {self._encoding[:40]}: expected one of {ENCODINGS}"
+                )
                 raise GrpcError(GrpcStatus.UNIMPLEMENTED, text)
             if size > self._size_max:
                 text = f"a message of {size} bytes exceeds the limit of {self._size_max}"
@@ -94,12 +96,14 @@ class MessageDecoder:
             unpacker = zlib.decompressobj(_GZIP_BITS)
             plain = unpacker.decompress(message, self._size_max + 1)
         except zlib.error as error:
-            raise GrpcError(GrpcStatus.INTERNAL, f"a message is no gzip data: {error}") from error
+            raise GrpcError(
+                GrpcStatus.INTERNAL, f"invalid gzip data in a message: {error}"
+            ) from error
         if len(plain) > self._size_max:
-            text = f"an unpacked message exceeds the limit of {self._size_max} bytes"
+            text = f"a decompressed message exceeds the limit of {self._size_max} bytes"
             raise GrpcError(GrpcStatus.RESOURCE_EXHAUSTED, text)
         if not unpacker.eof:
-            raise GrpcError(GrpcStatus.INTERNAL, "a message is no gzip data: its end is missing")
+            raise GrpcError(GrpcStatus.INTERNAL, "invalid gzip data in a message: it is truncated")
         return plain
 
     def _keep(self, part: bytes) -> None:
@@ -108,12 +112,12 @@ class MessageDecoder:
 
 
 def encode_message(message: bytes) -> bytes:
-    """Returns a message with its prefix."""
+    """Return a message with its prefix."""
     return PREFIX.pack(0, len(message)) + message
 
 
 def encode_status_text(text: str) -> str:
-    """Returns a text as `grpc-message` carries it: UTF-8, whose special bytes are %XX."""
+    """Percent-encode text for the `grpc-message` trailer."""
     return "".join(
         chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}"
         for byte in text.encode(errors="replace")
@@ -121,7 +125,7 @@ def encode_status_text(text: str) -> str:
 
 
 def decode_status_text(text: str) -> str:
-    """Returns what `grpc-message` says; what is not well encoded stays as it is."""
-    from urllib.parse import unquote  # only where a call has failed
+    """Decode a `grpc-message` trailer. Invalid escapes are left unchanged."""
+    from urllib.parse import unquote  # needed only for failed calls
 
     return unquote(text, errors="replace")

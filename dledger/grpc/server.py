@@ -1,10 +1,8 @@
-"""Listens for clients of gRPC.
+"""gRPC server: listener, connection limits and fair scheduling.
 
-Shares each turn of the event loop among the connections.
-
-One read can bring more than a thousand calls. Were they all served at once, and those of ten
-clients one after the other, nothing else would be heard meanwhile, such as signs of life between
-replicas.
+One read can contain over a thousand calls. Serving them all at once, for several clients in a row,
+would delay other work such as Raft heartbeats. All connections therefore share a budget of frames
+per loop iteration.
 """
 
 from __future__ import annotations
@@ -31,14 +29,14 @@ from dledger.tls.stream import MakeProtocol
 
 logger = logging.getLogger(__name__)
 
-FRAMES_PER_TURN: Final = 256  # two a call
-# On a busy machine so many calls take longer than followers wait for a sign of their leader.
+FRAMES_PER_TURN: Final = 256  # a unary call has two frames
+# Time limit per iteration: on a busy machine the frame limit alone can exceed the election timeout.
 TURN_S: Final = 0.01
-_FRAMES_PER_LOOK: Final = 16  # at the clock
+_FRAMES_PER_LOOK: Final = 16  # frames between clock readings
 
 
 class Turns:
-    """Says whether a frame may still be taken in this turn. Loop only."""
+    """Budget of frames per loop iteration, shared by all connections. Use on the event loop."""
 
     def __init__(self, frames_max: int = FRAMES_PER_TURN, turn_s: float = TURN_S) -> None:
         self._frames_max = frames_max
@@ -49,7 +47,7 @@ class Turns:
         self._waiting: deque[Callable[[], None]] = deque()
 
     def take(self) -> bool:
-        """Counts a frame; False if this turn has seen enough of them."""
+        """Charge one frame to the budget. Return False if the budget is spent."""
         if not self._is_counting:
             self._is_counting = True
             self._ends_at = time.monotonic() + self._turn_s
@@ -62,7 +60,7 @@ class Turns:
         return True
 
     def wait(self, go_on: Callable[[], None]) -> None:
-        """Calls back in a later turn, behind those who wait already."""
+        """Queue a callback for a later loop iteration, in FIFO order."""
         self._waiting.append(go_on)
 
     def _begin(self) -> None:
@@ -70,29 +68,30 @@ class Turns:
         self._is_counting = False
         for _ in range(len(self._waiting)):
             if not self._left:
-                return  # whoever took the last has seen to the next turn
+                return  # the `take` that spent the budget has scheduled the next iteration
             self._waiting.popleft()()
 
 
-TLS_ONLY: Final = "only TLS is taken here: switch it on in the client's configuration"
+TLS_ONLY: Final = "this server requires TLS: enable it in the client's configuration"
 _LOOK_S: Final = 1.0
-_REFUSED_MAX: Final = 64  # connections that get time to read why
-_CLOSE_S: Final = 1.0  # for clients to take the last answers
+_REFUSED_MAX: Final = 64  # rejected connections kept open so that they can read the reason
+_CLOSE_S: Final = 1.0  # time for clients to read their last responses
 
 
 class GrpcLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """What clients may cost.
+    """Resource limits of a gRPC server.
 
     Attributes:
-        request_bytes_max: Of one message of a client.
-        inflight_bytes_max: Of all requests that are unanswered or not yet whole; beyond it calls
-            are refused.
-        calls_per_connection_max: Open at once, those that wait for messages included.
-        connections_max: Clients' connections.
-        unread_bytes_max: Of answers that one connection's client has not made room for. The call
-            that exceeds it is ended.
-        unread_bytes_total_max: The same of all connections. Who leaves most unread is closed.
-        idle_timeout_s: A connection of which nothing is heard for this long is closed.
+        request_bytes_max: Size of one request message.
+        inflight_bytes_max: Total size of partial and in-flight requests. Further calls are
+            rejected.
+        calls_per_connection_max: Concurrent calls on a connection, including long polls.
+        connections_max: Number of client connections.
+        unread_bytes_max: Response data blocked by flow control on one connection. The call that
+            exceeds the limit is reset.
+        unread_bytes_total_max: The same across all connections. The connection with the most unread
+            data is closed.
+        idle_timeout_s: A connection that sends nothing for this long is closed.
     """
 
     request_bytes_max: int = 16 * 1024 * 1024
@@ -105,7 +104,7 @@ class GrpcLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GrpcServer:
-    """Serves one service on one port. Until the first client comes it costs a socket."""
+    """Server for one service on one port. The service is loaded when the first client connects."""
 
     def __init__(
         self,
@@ -116,14 +115,14 @@ class GrpcServer:
         entrance: Entrance | None = None,
         remoting_port: int = 0,
     ) -> None:
-        """Prepares a server; nothing is opened yet.
+        """Create a server.
 
         Args:
-            service_name: As clients name it, like "apache.rocketmq.v2.MessagingService".
-            load: Returns the service; called for the first client.
-            limits: On all that grows.
-            entrance: What connections go through first; None: they speak plain text.
-            remoting_port: Where clients belong who come here by mistake.
+            service_name: Full name, such as "apache.rocketmq.v2.MessagingService".
+            load: Returns the service. Called for the first client.
+            limits: Resource limits.
+            acceptor: Handles TLS and PROXY headers. With None, all connections use plaintext.
+            remoting_port: Named in the log when a remoting client connects here by mistake.
         """
         self.limits = limits or GrpcLimits()
         self.path_prefix = f"/{service_name}/"
@@ -139,11 +138,11 @@ class GrpcServer:
         self._listener: asyncio.Server | None = None
         self._sweep: asyncio.TimerHandle | None = None
         self._is_stopping = False
-        self._changed: asyncio.Event | None = None  # set for `stop` when a call or client has gone
+        self._changed: asyncio.Event | None = None  # wakes `stop` when a call or connection ends
 
     @property
     def port(self) -> int:
-        """The port that is listened on; 0 before `start`."""
+        """The listening port, or 0 before `start`."""
         if self._listener is None or not self._listener.sockets:
             return 0
         port: int = self._listener.sockets[0].getsockname()[1]
@@ -155,10 +154,10 @@ class GrpcServer:
         return list(self._connections)
 
     async def start(self, host: str, port: int) -> None:
-        """Begins to listen; port 0 takes any free one.
+        """Start listening. Port 0 selects a free port.
 
         Raises:
-            ConfigError: The address cannot be listened on.
+            ConfigError: The address cannot be bound.
         """
         make: MakeProtocol = partial(ServerConnection, self)
         if self._entrance is not None:
@@ -176,10 +175,10 @@ class GrpcServer:
             raise ConfigError("grpc_port", join_address(host, port), why) from error
 
     async def stop(self, drain_s: float = 3.0) -> None:
-        """Takes no more calls, lets open ones be answered, then closes all connections.
+        """Stop accepting calls, drain the open ones, then close all connections.
 
         Args:
-            drain_s: How long to wait for that. What is still open then ends as unavailable.
+            drain_s: Time allowed for draining. Calls still open afterwards end with UNAVAILABLE.
         """
         if self._is_stopping:
             return
@@ -189,11 +188,11 @@ class GrpcServer:
         if self._entrance is not None:
             await self._entrance.send_away("grpc")
         for connection in self.connections:
-            connection.leave("the server stops")
+            connection.leave("the server is stopping")
         await self._wait_until(lambda: not self._owes_answers, drain_s)
         for connection in self.connections:
             for call in list(connection.streams.values()):
-                call.end(GrpcStatus.UNAVAILABLE, "the server stops")
+                call.end(GrpcStatus.UNAVAILABLE, "the server is stopping")
             connection.close()
         if self._loading is not None:
             self._loading.cancel()
@@ -208,16 +207,16 @@ class GrpcServer:
 
     @property
     def is_full(self) -> bool:
-        """Whether requests take more room than they may."""
+        """Whether in-flight requests exceed `inflight_bytes_max`."""
         return self.inflight_bytes > self.limits.inflight_bytes_max
 
     @property
     def why_full(self) -> str:
-        """What a client is told then."""
-        return f"{self.inflight_bytes} bytes of requests are under way"
+        """Error message for calls rejected because the server is full."""
+        return f"{self.inflight_bytes} bytes of requests are in flight"
 
     def load_service(self) -> None:
-        """Loads the service, once, and then tells all connections."""
+        """Start loading the service, once. All connections are notified when it is ready."""
         if self._loading is None:
             self._loading = asyncio.get_running_loop().create_task(self._load_service())
 
@@ -225,19 +224,19 @@ class GrpcServer:
         try:
             self.service = await self._load()
         except Exception:
-            logger.exception("gRPC cannot be served")
+            logger.exception("cannot load the gRPC service")
             self._loading = None  # the next client tries again
             for connection in self.connections:
-                connection.refuse("the server cannot load its service; its log says why")
+                connection.refuse("the server cannot load its service; see the server's log")
             return
         for connection in self.connections:
             connection.service_loaded()
 
     def joined(self, connection: ServerConnection, transport: asyncio.BaseTransport) -> None:
-        """Takes a new connection, or refuses it."""
+        """Register or reject a new connection."""
         sock: Any = transport.get_extra_info("socket")
         if self._is_stopping:
-            self._turn_away(connection, "the server stops")
+            self._turn_away(connection, "the server is stopping")
         elif connection.refusal:
             self._turn_away(connection, connection.refusal)
         elif len(self._connections) >= self.limits.connections_max:
@@ -262,12 +261,12 @@ class GrpcServer:
             self._refused[connection] = None
 
     def left(self, connection: ServerConnection, service: Service | None) -> None:
-        """Is told that a connection is gone."""
+        """Unregister a closed connection and notify the service."""
         if self._changed is not None:
             self._changed.set()
         self._refused.pop(connection, None)
         if connection not in self._connections:
-            return  # it never came in
+            return  # it was rejected
         del self._connections[connection]
         if service is None:
             return
@@ -277,14 +276,14 @@ class GrpcServer:
             logger.exception("handling a lost connection failed: peer=%s", connection.peer)
 
     def call_over(self, request_bytes: int) -> None:
-        """Is told that a call has ended."""
+        """Release the bytes counted for a call that has ended."""
         self.inflight_bytes -= request_bytes
         if self._changed is not None:
             self._changed.set()
 
     @property
     def _owes_answers(self) -> bool:
-        # A conversation ends when somebody ends it; nobody waits for that.
+        # Client-streaming calls stay open indefinitely, so draining does not wait for them.
         calls = (call for each in self._connections for call in each.streams.values())
         return any(call.sink is None for call in calls)
 
@@ -311,5 +310,5 @@ class GrpcServer:
                 most.peer,
             )
             most.abort()
-        # Without connections there is nothing to look after.
+        # The periodic check runs only while there are connections.
         self._sweep = loop.call_later(_LOOK_S, self._look) if self._connections else None

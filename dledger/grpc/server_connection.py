@@ -1,7 +1,4 @@
-"""The server's end of an HTTP/2 connection, and the calls on it.
-
-What the header fields of a call say, and who comes to the wrong port.
-"""
+"""Server side of a gRPC connection: request header validation, calls and their dispatch."""
 
 from __future__ import annotations
 
@@ -66,14 +63,14 @@ _TIMEOUT_DIGITS_MAX = 8
 
 
 def parse_metadata(fields: list[Field]) -> dict[str, str]:
-    """Returns a request's fields by name; a name that comes again has its values joined by commas.
+    """Validate request headers and return them by name. Repeated values are joined by commas.
 
     Raises:
-        ValueError: It is no well-formed request of HTTP/2.
+        ValueError: The headers are not a well-formed HTTP/2 request.
     """
     metadata = dict(fields)
     if len(metadata) == len(fields):
-        flaw = _flaw_of(tuple(metadata))  # clients send the same names in call after call
+        flaw = _flaw_of(tuple(metadata))  # cached: clients send the same names in every call
     else:
         flaw = _flaw_of(tuple([name for name, _ in fields]))
     if flaw:
@@ -87,53 +84,46 @@ def _joined(fields: list[Field]) -> dict[str, str]:
     for name, value in fields:
         values.setdefault(name, []).append(value)
         size += len(value)
-    if size > _JOINED_BYTES_MAX:  # a field of the table is one byte, however long its value is
+    if size > _JOINED_BYTES_MAX:  # one indexed byte can expand to a long value
         raise ValueError(f"header fields of {size} bytes exceed the limit of {_JOINED_BYTES_MAX}")
     return {name: ",".join(each) for name, each in values.items()}
 
 
 @lru_cache(maxsize=128)
 def _flaw_of(names: tuple[str, ...]) -> str:
-    """Returns what is wrong with a request of these fields; empty if nothing is."""
+    """Return why these header names are invalid for a request, or an empty string."""
     pseudo = [name for name in names if name.startswith(":")]
     if not _REQUIRED <= set(pseudo) <= _PSEUDO or len(set(pseudo)) != len(pseudo):
         return f"a request with the pseudo-header fields {' '.join(pseudo) or 'none'}"
     if names[: len(pseudo)] != tuple(pseudo):
-        return "pseudo-header fields behind others"
+        return "pseudo-header fields after regular fields"
     for name in names:
         if not name or name != name.lower():
-            return f"a header field named {name[:100]!r}"
+            return f"invalid header field name {name[:100]!r}"
         if name in _OF_HTTP_1:
             return f"the header field {name}, which belongs to HTTP/1"
     return ""
 
 
 def parse_timeout(text: str | None) -> float:
-    """Returns the seconds that `grpc-timeout` gives a call; infinity without one.
+    """Convert a `grpc-timeout` value to seconds. None means infinity.
 
     Raises:
-        ValueError: It is malformed.
+        ValueError: The value is malformed.
     """
     if text is None:
         return math.inf
     digits = text[:-1]
     unit = _SECONDS_OF.get(text[-1:])
     if unit is None or len(digits) > _TIMEOUT_DIGITS_MAX or not digits.isdecimal():
-        raise ValueError(f"grpc-timeout is {text[:100]!r}")
+        raise ValueError(f"invalid grpc-timeout {text[:100]!r}: expected up to 8 digits and a unit")
     return int(digits) * unit
 
 
 def describe_stranger(data: bytes, remoting_port: int) -> str:
-    """Returns what somebody speaks who does not speak HTTP/2, and where that is understood.
-
-    Args:
-        data: The first bytes.
-        remoting_port: Where this server takes the remoting protocol.
-    """
-    if data[:1] in (b"\x00", b"\x01"):  # the length of a frame of at most 16 MiB
-        return (
-            f"a client of the remoting protocol came to the gRPC port; its port is {remoting_port}"
-        )
+    """Guess a non-HTTP/2 client's protocol from its first bytes, and return a hint for the log."""
+    if data[:1] in (b"\x00", b"\x01"):  # length prefix of a remoting frame, at most 16 MiB
+        return f"a remoting client connected to the gRPC port; the remoting port is {remoting_port}"
     if data[:2] == b"\x16\x03":
         return "a client speaks TLS, which this port does not"
     if b"HTTP/1" in data[:4096]:
@@ -142,31 +132,31 @@ def describe_stranger(data: bytes, remoting_port: int) -> str:
 
 
 GREETING_TIMEOUT_S: Final = 10.0
-REQUEST_TIMEOUT_S: Final = 60.0  # from a unary call's header to the end of its message
-ANSWERED_S: Final = 1.0  # for so long a client may still tell that it has not taken an answer
+REQUEST_TIMEOUT_S: Final = 60.0  # from a unary call's headers to the end of its message
+ANSWERED_S: Final = 1.0  # how long after a response a cancellation still triggers `on_closed`
 
-# Every answer begins and nearly every one ends alike, so these blocks are encoded once.
-# :status 200 is a field of HTTP/2's own table, and so is the name content-type.
+# Response headers and OK trailers are constant, so they are encoded once. `:status 200` and the
+# name `content-type` come from the HPACK static table.
 _HEADERS_BLOCK = b"\x88" + b"\x0f\x10" + b"\x10application/grpc"
 _OK_BLOCK = encode_field("grpc-status", "0")
 _ENCODINGS_FIELD = encode_field("grpc-accept-encoding", ENCODINGS)
 _HEADERS_START = encode_frame(FrameType.HEADERS, END_HEADERS, 0, _HEADERS_BLOCK)[:5]
 _OK_START = encode_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, 0, _OK_BLOCK)[:5]
 
-# A short answer up to its message: HEADERS, the head of DATA, the prefix of the message.
+# A unary response up to its message: HEADERS frame, DATA frame header, message prefix.
 _ANSWER = struct.Struct(f">5sL{len(_HEADERS_BLOCK)}sBHHLBL")
 _ANSWER_OK = struct.Struct(f">5sL{len(_OK_BLOCK)}s")
 
 
 class ServerCall(Stream):
-    """A client's call. Satisfies `calls.Call`."""
+    """Implementation of `calls.Call`."""
 
     connection: ServerConnection
     on_closed: Callable[[], None] | None = None
-    sink: calls.Stream | None = None  # takes the messages, where there may be several
-    message: bytes | None = None  # the only one of a unary call, whose end has not come yet
-    request_bytes = 0  # what the server's limit counts for this call
-    is_taken = False  # the service has the request
+    sink: calls.Stream | None = None  # receives the messages of a client-streaming call
+    message: bytes | None = None  # unary request, buffered until END_STREAM
+    request_bytes = 0  # this call's share of the server's `inflight_bytes`
+    is_taken = False  # dispatched to the service
     answered_at = 0.0
     _has_headers = False
 
@@ -191,7 +181,7 @@ class ServerCall(Stream):
         return f"<ServerCall {self.method} {self.peer} stream={self.id}>"
 
     def reply(self, message: bytes) -> None:
-        """As `calls.Call.reply`."""
+        """See `calls.Call.reply`."""
         self.on_closed = None
         connection = self.connection
         size = len(message) + PREFIX_BYTES
@@ -214,11 +204,11 @@ class ServerCall(Stream):
         connection.finished(self)
 
     def flush(self) -> None:
-        """As `calls.Call.flush`."""
+        """See `calls.Call.flush`."""
         self.connection.flush()
 
     def write(self, message: bytes) -> None:
-        """As `calls.Call.write`."""
+        """See `calls.Call.write`."""
         if self.is_over:
             return
         if not self._has_headers:
@@ -228,7 +218,7 @@ class ServerCall(Stream):
         self.connection.look_unread(self)
 
     def end(self, status: int = GrpcStatus.OK, text: str = "") -> None:
-        """As `calls.Call.end`."""
+        """See `calls.Call.end`."""
         if self.is_over:
             return
         block = _OK_BLOCK if status == GrpcStatus.OK else encode_status(status, text)
@@ -243,30 +233,30 @@ class ServerCall(Stream):
 
 
 class ServerConnection(Connection[ServerCall]):
-    """Takes calls and hands them to the service."""
+    """HTTP/2 connection that dispatches calls to the service."""
 
     def __init__(self, server: GrpcServer, refusal: str = "") -> None:
         super().__init__()
-        self.refusal = refusal  # why nothing is done for this client
+        self.refusal = refusal  # if set, the connection is rejected for this reason
         self._server = server
         self._limits = server.limits
         self._service: calls.Service | None = None
         self._silent_looks = 0
-        self._is_waiting = False  # for another turn, with calls that were not taken yet
-        # Calls whose answer has left, but whose service wants to know if it does not arrive.
+        self._is_waiting = False  # paused until the frame budget is renewed
+        # Completed calls that still have `on_closed` set, in case the client cancels late.
         self._answered: dict[int, ServerCall] = {}
 
     def __repr__(self) -> str:
         return f"<ServerConnection {self.peer} calls={len(self.streams)}>"
 
     def refuse(self, why: str) -> None:
-        """Lets the client know that there is no room for its connection."""
+        """Reject the connection with GOAWAY and close it."""
         self._is_greeted = True
         self._write(encode_settings({}))
         self.close(ErrorCode.ENHANCE_YOUR_CALM, why)
 
     def leave(self, why: str) -> None:
-        """Takes no more calls; those that are open go on."""
+        """Send GOAWAY. Open calls continue, and new calls are ignored."""
         if self._is_greeted and self._last_taken is None and not self.is_closing:
             self._last_taken = self._last_id
             self._write(encode_goaway(self._last_id, ErrorCode.NO_ERROR, why))
@@ -274,29 +264,29 @@ class ServerConnection(Connection[ServerCall]):
     # --- for calls --------------------------------------------------------------------------
 
     def take_window(self, size: int) -> bool:
-        """Whether so many bytes may be sent now; they are counted as sent."""
+        """Reserve `size` bytes of the send window. Return False if they cannot be sent now."""
         if size > self._window or self._is_write_paused or self._block_prefix:
             return False
         self._window -= size
         return True
 
     def write_headers(self, stream_id: int, flags: int, block: bytes) -> None:
-        """Sends a header block."""
+        """Send a header block."""
         self._write(self._encode_headers(stream_id, flags, block))
 
     def write_answer(self, head: bytes, message: bytes, end: bytes) -> None:
-        """Sends whole frames, in three pieces."""
+        """Buffer a pre-framed unary response."""
         out = self._out
         if not out:
             self._loop.call_soon(self.flush)
         out += (head, message, end)
 
     def look_unread(self, call: ServerCall) -> None:
-        """Gives up a call whose client leaves too much unread."""
+        """Reset a call if the connection's unread data exceeds the limit."""
         if self.waiting_bytes > self._limits.unread_bytes_max:
             limit = self._limits.unread_bytes_max
             logger.warning(
-                "call given up: its client leaves more than %d bytes unread method=%s peer=%s",
+                "call reset: the client has more than %d bytes unread method=%s peer=%s",
                 limit,
                 call.method,
                 self.peer,
@@ -305,8 +295,8 @@ class ServerConnection(Connection[ServerCall]):
             _tell_closed(call)
 
     def finished(self, call: ServerCall) -> None:
-        """Is told that an answer has been sent."""
-        if not call.has_heard_all:  # the client need not send the rest
+        """Close a call whose response has been sent."""
+        if not call.has_heard_all:  # tell the client to stop sending
             self._write(encode_reset(call.id, ErrorCode.NO_ERROR))
         self._forget(call)
         if call.on_closed is not None:
@@ -324,7 +314,7 @@ class ServerConnection(Connection[ServerCall]):
     # --- from the client --------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Joins the server, or leaves at once when it is full."""
+        """Register with the server, which may reject the connection."""
         super().connection_made(transport)
         self._server.joined(self, transport)
 
@@ -335,7 +325,7 @@ class ServerConnection(Connection[ServerCall]):
             stream.cut()
             self._forget(stream)
             _tell_closed(stream)
-        self._answered.clear()  # whoever got an answer may come back for more over another one
+        self._answered.clear()  # a client that got its response may continue on another connection
         self._server.left(self, self._service)
         self._service = None
 
@@ -353,7 +343,7 @@ class ServerConnection(Connection[ServerCall]):
             return b""
         service = self._server.service
         if service is None:
-            # Its modules are loaded for the first client, beside the loop.
+            # The first client triggers the import of the service, off the event loop.
             if self._transport is not None:
                 self._transport.pause_reading()
             self._server.load_service()
@@ -370,7 +360,7 @@ class ServerConnection(Connection[ServerCall]):
         return data[len(PREFACE) :]
 
     def service_loaded(self) -> None:
-        """Goes on with what has come while the service was loaded."""
+        """Process the input that arrived while the service was loading."""
         if self._transport is not None and not self.is_closing and not self._is_greeted:
             self._transport.resume_reading()
             if self._rest:
@@ -387,7 +377,7 @@ class ServerConnection(Connection[ServerCall]):
         return False
 
     def _go_on(self) -> None:
-        """Takes what one turn had no room for."""
+        """Process the input that exceeded an earlier iteration's frame budget."""
         self._is_waiting = False
         if self._transport is None or self.is_closing:
             return
@@ -400,10 +390,13 @@ class ServerConnection(Connection[ServerCall]):
             self._on_trailers(stream_id, is_last)
             return
         if not stream_id & 1:
-            raise Http2Error(ErrorCode.PROTOCOL_ERROR, f"a client opens stream {stream_id}")
+            raise Http2Error(
+                ErrorCode.PROTOCOL_ERROR,
+                (f"invalid stream id {stream_id}: clients must use odd ids"),
+            )
         self._last_id = stream_id
         if self._last_taken is not None:
-            return  # the client knows by now that it has no effect
+            return  # GOAWAY has told the client that this stream is not processed
         limits, server, service = self._limits, self._server, self._service
         if len(self.streams) >= limits.calls_per_connection_max or service is None:
             self._count_idle()
@@ -445,11 +438,11 @@ class ServerConnection(Connection[ServerCall]):
         text = f"metadata of {size} bytes exceed the limit of {HEADER_BYTES_MAX}"
         block = _HEADERS_BLOCK + encode_status(GrpcStatus.RESOURCE_EXHAUSTED, text)
         self.write_headers(stream_id, END_STREAM, block)
-        if not is_last:  # the client need not send the rest
+        if not is_last:  # tell the client to stop sending
             self._write(encode_reset(stream_id, ErrorCode.NO_ERROR))
 
     def _refuse_http(self, stream_id: int, is_last: bool) -> None:
-        """Tells a client that is none of gRPC so, in the status of HTTP."""
+        """Respond to a non-gRPC request with HTTP status 415."""
         self.write_headers(stream_id, END_STREAM, encode_field(":status", "415"))
         if not is_last:
             self._write(encode_reset(stream_id, ErrorCode.NO_ERROR))
@@ -474,7 +467,7 @@ class ServerConnection(Connection[ServerCall]):
         if stream.is_over:
             return
         if is_last and len(data) >= PREFIX_BYTES and stream.decoder is None and not stream.sink:
-            # Nearly every request comes in one piece.
+            # Fast path: nearly every request arrives in one frame.
             is_compressed, size = PREFIX.unpack_from(data)
             if size == len(data) - PREFIX_BYTES and not is_compressed:
                 self._serve(stream, data[PREFIX_BYTES:])
@@ -517,7 +510,7 @@ class ServerConnection(Connection[ServerCall]):
         elif call.sink is not None:
             self._run(call, call.sink.on_half_closed)
         elif call.message is None:
-            call.end(GrpcStatus.INVALID_ARGUMENT, f"{call.method} takes a message, and none came")
+            call.end(GrpcStatus.INVALID_ARGUMENT, f"{call.method} requires a request message")
         else:
             message, call.message, call.decoder = call.message, None, None
             self._serve(call, message)
@@ -536,7 +529,7 @@ class ServerConnection(Connection[ServerCall]):
         self._run(call, service.unary, call, message)
 
     def _run(self, call: ServerCall, function: Callable[..., None], *arguments: object) -> None:
-        """Calls the service; what it raises ends the call."""
+        """Call into the service. An exception ends the call."""
         try:
             function(*arguments)
         except InvariantError:
@@ -545,7 +538,7 @@ class ServerConnection(Connection[ServerCall]):
             call.end(error.status, error.text)
         except Exception:
             logger.exception("call failed: method=%s peer=%s", call.method, self.peer)
-            call.end(GrpcStatus.INTERNAL, "the server failed; its log says why")
+            call.end(GrpcStatus.INTERNAL, "internal server error; see the server's log")
 
     def _on_reset(self, stream: ServerCall, code: int) -> None:
         _tell_closed(stream)
@@ -555,10 +548,10 @@ class ServerConnection(Connection[ServerCall]):
         if call is not None and code == ErrorCode.CANCEL:
             _tell_closed(call)
 
-    # --- looked at every second ---------------------------------------------------------------
+    # --- periodic checks ---
 
     def look(self, now: float, idle_timeout_s: float) -> None:
-        """Ends calls whose time is over, and a connection of which nothing is heard."""
+        """Expire overdue calls, and ping or close an idle connection. Called every second."""
         self._idle_frames = 0
         for number, call in list(self._answered.items()):
             if call.answered_at < now - ANSWERED_S:
@@ -577,12 +570,12 @@ class ServerConnection(Connection[ServerCall]):
             if self._silent_looks > GREETING_TIMEOUT_S:
                 self.close()
         elif self._silent_looks > idle_timeout_s:
-            self.close(ErrorCode.NO_ERROR, f"nothing heard for {idle_timeout_s:g} s")
+            self.close(ErrorCode.NO_ERROR, f"nothing received for {idle_timeout_s:g} s")
         elif self.streams and self._silent_looks == idle_timeout_s // 2:
             self._write(encode_frame(FrameType.PING, 0, 0, b"dledger?"))
 
     def _expire(self, call: ServerCall, why: str) -> None:
-        if call.unwritten_bytes:  # the client does not take what is there
+        if call.unwritten_bytes:  # trailers would be stuck behind unread data
             self.reset(call, ErrorCode.CANCEL)
         else:
             call.end(GrpcStatus.DEADLINE_EXCEEDED, why)
@@ -590,13 +583,13 @@ class ServerConnection(Connection[ServerCall]):
 
 
 def encode_status(status: int, text: str) -> bytes:
-    """Returns the fields that end a call."""
+    """Encode the trailers for a status."""
     block = encode_field("grpc-status", str(int(status)))
     return block + encode_field("grpc-message", encode_status_text(text)) if text else block
 
 
 def _tell_closed(call: ServerCall) -> None:
-    """Calls back, once, whoever waits for the end of a call that does not end by itself."""
+    """Invoke a call's `on_closed` callback, at most once."""
     callback, call.on_closed = call.on_closed, None
     if callback is None:
         return

@@ -1,8 +1,8 @@
-"""Messages: what a user sends, what a broker stores, and the identifiers both carry.
+"""Message types, their stored and wire formats, and message ids. No I/O.
 
-Everything here is pure: bytes in, values out. `records` holds the stored layout, `properties` the
-properties string, `batch` the body of a batch send, `identity` hashes and ids, `compression` body
-codecs, `names` the rules for topic and group names.
+`records` defines the stored layout, `properties` the properties string, `batch` the body of a batch
+send, `ids` hashes and message ids, `compression` the body codecs, and `names` the rules for topic
+and group names.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The body of a batch send: elements of one topic and queue, one after the other.
+"""Body of a batch send: concatenated messages for one topic and queue.
 
-One element, big endian; magic and CRC are zero because the header of the request carries the
-topic, and the broker computes the checksum when it stores the message:
+Each element has the big-endian layout below. The topic is in the request header. Magic and CRC are
+zero, because the broker computes the checksum when it stores the message.
 
      0      4       8     12     16        20     20+n       22+n     22+n+m
      +------+-------+-----+------+---------+------+----------+------------+
@@ -37,11 +37,10 @@ class BatchElement(NamedTuple):
 
 
 def encode_batch_element(body: bytes | memoryview, properties: bytes, flag: int = 0) -> bytes:
-    """Returns one element.
+    """Encode one message as a batch element.
 
     Raises:
-        MessageRejectedError: The properties are longer than 32,767 bytes or the flag does not fit
-            32 bits.
+        MessageRejectedError: The properties exceed 32,767 bytes, or the flag exceeds 32 bits.
     """
     if len(properties) > PROPERTIES_BYTES_MAX:
         raise MessageRejectedError(
@@ -56,7 +55,7 @@ def encode_batch_element(body: bytes | memoryview, properties: bytes, flag: int 
 
 
 def encode_batch(messages: Iterable[Message]) -> bytes:
-    """Returns the body of a batch send of these messages, in order.
+    """Return the body of a batch send of these messages, in order.
 
     Raises:
         MessageRejectedError: A property is not encodable.
@@ -72,18 +71,18 @@ def encode_batch(messages: Iterable[Message]) -> bytes:
 
 
 def iter_batch(buffer: bytes) -> Iterator[BatchElement]:
-    """Yields the elements of a batch body.
+    """Yield the elements of a batch body.
 
     Raises:
-        MessageRejectedError: An element is torn or its lengths disagree. Elements before it have
-            been yielded already: whoever stores them collects all first.
+        MessageRejectedError: An element is truncated or has inconsistent lengths. Earlier elements
+            have already been yielded, so collect all elements before storing any.
     """
     view = memoryview(buffer)
     end = len(buffer)
     at = 0
     while at < end:
         if end - at < _ELEMENT_SIZE_MIN:
-            raise MessageRejectedError(f"batch element at byte {at} is torn")
+            raise MessageRejectedError(f"batch element at byte {at} is truncated")
         size, flag, length = _HEAD_READ.unpack_from(buffer, at)
         body_at = at + _HEAD.size
         if size < _ELEMENT_SIZE_MIN or size > end - at:
@@ -109,10 +108,10 @@ def iter_batch(buffer: bytes) -> Iterator[BatchElement]:
 
 
 def add_to_batch(buffer: bytes, properties: Mapping[str, str]) -> bytes:
-    """Returns a batch body whose elements have these properties too, but for names they use.
+    """Return a batch body with `properties` added to each element. Existing values win.
 
     Raises:
-        MessageRejectedError: An element is torn, or its properties become too long.
+        MessageRejectedError: An element is truncated, or its properties become too long.
     """
     elements = []
     for flag, body, raw in iter_batch(buffer):

@@ -1,10 +1,11 @@
-"""Decodes the messages of one answer together: what neighbours share is looked at once.
+"""Fast decoder for the stored messages in a pull or query response.
 
-Readers of a backlog decode hundreds of thousands of messages a second, nearly all of which look
-alike: the layout's first version, addresses of IPv4, not compressed, one topic, few hosts. Those
-are decoded here in one pass; whatever is rarer, or damaged, goes to `decode_stored`, which decides.
-Most of these differ from their neighbours in a few fields only, beside the body: what is the same
-is then compared in pieces as it is stored, not looked at.
+A consumer with a backlog decodes hundreds of thousands of messages per second. Nearly all use
+layout version 1, IPv4 hosts and no compression, and share one topic and a few hosts. These are
+decoded here in one pass. Other messages, including corrupt ones, go to `decode_stored`.
+
+Consecutive messages usually differ only in the body and a few fields. The shared fields are
+compared as raw bytes and decoded once.
 """
 
 from __future__ import annotations
@@ -26,34 +27,34 @@ from dledger.message.records import (
 _RARE = int(MessageFlag.BORN_HOST_V6 | MessageFlag.STORE_HOST_V6 | MessageFlag.COMPRESSED)
 _HEAD_SIZE = STORED_HEAD.size
 _LENGTH = struct.Struct(">H").unpack_from
-# As `STORED_HEAD`, but what neighbours share comes in pieces: magic number; queue and flag; flags;
-# from the store's host to the prepared offset.
+# Like `STORED_HEAD`, but with shared fields as raw bytes: magic; queue id and flag; sys flag; store
+# host through prepared offset.
 _FRONT = struct.Struct(">I4sI8sqq4sq8sq20si").unpack_from
-_FRUITLESS_MAX = 8  # looks at a neighbour that was different, in one answer
+_FRUITLESS_MAX = 8  # failed attempts per response before `_decode_uniform` is no longer tried
 
 
 def decode_run(
     buffer: bytes, *, broker_name: str = "", packed: list[ReceivedMessage] | None = None
 ) -> list[ReceivedMessage]:
-    """Returns the messages of a pull or query body, in order: as `iter_stored`, but faster.
+    """Decode the messages of a pull or query body. A faster equivalent of `iter_stored`.
 
     Args:
-        buffer: Whole stored messages, one after the other.
-        broker_name: Noted in the results.
-        packed: If given, compressed bodies stay as they are stored, for `inflate` to read later,
-            and their messages are noted here.
+        buffer: Concatenated stored messages.
+        broker_name: Set on each result.
+        packed: If given, compressed messages are appended to this list and left compressed, for a
+            later `inflate`.
 
     Raises:
-        RemoteProtocolError: A message is torn or damaged.
+        RemoteProtocolError: A message is truncated or corrupt.
 
-    Cost: about 1 µs for each message, a third of `decode_stored`; 0.7 µs for those that are alike.
+    Cost: about 1 µs per message, a third of `decode_stored`; 0.7 µs for uniform messages.
     """
     messages: list[ReceivedMessage] = []
     add = messages.append
     unpack = STORED_HEAD.unpack_from
     similar = SimilarProperties()
     decode_properties = similar.decode
-    # What the message before had, as it is stored and as it reads.
+    # Raw and decoded values of the previous message.
     topic_raw = born_raw = store_raw = b""
     topic = born_host = store_host = ""
     at = 0
@@ -135,20 +136,20 @@ def _decode_alike(
     messages: list[ReceivedMessage],
     similar: SimilarProperties,
 ) -> int:
-    """Adds the messages that follow the last of the list as long as they are alike.
+    """Decode the following messages for as long as they resemble `messages[-1]`.
 
-    They may differ in size, places, times, checksum, body, unique key, which must come first among
-    the properties, in others of the same length, and in where they were born.
+    They may differ in size, offsets, timestamps, checksum, body, born host and unique key, which
+    must be the first property. The other properties may differ if their total length is the same.
 
     Args:
-        buffer: Whole stored messages.
-        at: Where the last of the list begins in it.
-        raw_at: Where its properties begin.
-        messages: Gets the messages.
-        similar: Knows the properties.
+        buffer: Concatenated stored messages.
+        at: Position of `messages[-1]` in the buffer.
+        raw_at: Position of its properties.
+        messages: Receives the decoded messages.
+        cache: Cache of decoded properties.
 
     Returns:
-        Where the first begins that is not alike.
+        The position of the first message that was not decoded.
     """
     first = messages[-1]
     stop = at + first.size_bytes
@@ -232,5 +233,5 @@ def _decode_alike(
 
 @functools.lru_cache(maxsize=256)
 def _back(named_length: int, rest_length: int) -> struct.Struct:
-    """Returns what follows a body if the unique key comes first: up to its name; it; the rest."""
+    """Return the layout after a body: all bytes before the unique key, the key, and the rest."""
     return struct.Struct(f">{named_length}s{KEY_BYTES}s{rest_length}s")

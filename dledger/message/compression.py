@@ -1,7 +1,6 @@
-"""Compression of message bodies.
+"""Compression of message bodies with RocketMQ's codecs: zlib, LZ4 and Zstandard.
 
-The three codecs are those of RocketMQ; which one is in the message's `sysFlag`. A receiver never
-lets a small body grow beyond a limit.
+The message's `sysFlag` identifies the codec. The decompressed size is always limited.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ _ZSTD = int(MessageFlag.COMPRESSION_ZSTD)
 
 
 def compress_body(body: bytes) -> tuple[bytes, int]:
-    """Compresses with zlib, the one codec that every client can read.
+    """Compress a body with zlib, the only codec that every client supports.
 
     Returns:
-        The bytes to store and the `sysFlag` bits to set; the body itself and 0 when compression
-        would not make it smaller.
+        The bytes to store and the `sysFlag` bits to set. If compression does not reduce the size,
+        the original body and 0.
     """
     compressed = zlib.compress(body, _LEVEL)
     if len(compressed) >= len(body):
@@ -39,15 +38,10 @@ def compress_body(body: bytes) -> tuple[bytes, int]:
 def decompress_body(
     body: bytes | memoryview, sys_flag: int, *, bytes_max: int = DECOMPRESSED_BYTES_MAX
 ) -> bytes:
-    """Returns the body as its producer gave it.
-
-    Args:
-        body: Stored body.
-        sys_flag: The message's flags; without the compression bit the body is returned as it is.
-        bytes_max: Largest result that is allowed.
+    """Decompress a stored body, or return it unchanged if `sys_flag` marks it as uncompressed.
 
     Raises:
-        RemoteProtocolError: The body is damaged, torn or larger than `bytes_max` when inflated.
+        RemoteProtocolError: The body is corrupt, truncated, or decompresses to over `bytes_max`.
     """
     if not sys_flag & _COMPRESSED:
         return bytes(body)
@@ -70,7 +64,7 @@ def _from_zlib(body: bytes | memoryview, bytes_max: int) -> bytes:
     inflater = zlib.decompressobj()
     result = inflater.decompress(body, bytes_max + 1)
     if len(result) <= bytes_max and not inflater.eof:
-        raise EOFError("it ends too early")
+        raise EOFError("it is truncated")
     return result
 
 
@@ -78,7 +72,7 @@ def _from_lz4(body: bytes | memoryview, bytes_max: int) -> bytes:
     inflater = lz4.frame.LZ4FrameDecompressor()  # type: ignore[no-untyped-call]
     result = bytes(inflater.decompress(body, bytes_max + 1))  # type: ignore[no-untyped-call]
     if len(result) <= bytes_max and not inflater.eof:
-        raise EOFError("it ends too early")
+        raise EOFError("it is truncated")
     return result
 
 
@@ -89,8 +83,9 @@ def _from_zstd(body: bytes | memoryview, bytes_max: int) -> bytes:
     inflater = zstandard.ZstdDecompressor()
     if size >= 0:
         return inflater.decompress(body)
-    # The frame does not say its size. The reader stops at a limit but takes a torn frame for a
-    # whole one; the object tells the two apart but knows no limit. So the first only counts.
+    # The frame does not declare its size. `stream_reader` can stop at a limit but does not detect
+    # truncation, and `decompressobj` detects truncation but has no limit. So measure the size
+    # first.
     size = 0
     with inflater.stream_reader(bytes(body)) as reader:
         while size <= bytes_max and (piece := reader.read(1 << 18)):
@@ -100,5 +95,5 @@ def _from_zstd(body: bytes | memoryview, bytes_max: int) -> bytes:
     whole = inflater.decompressobj()
     result = whole.decompress(body)
     if not whole.eof:
-        raise EOFError("it ends too early")
+        raise EOFError("it is truncated")
     return result

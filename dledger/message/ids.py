@@ -28,7 +28,7 @@ _HEX = re.compile(r"[0-9A-Fa-f]+")
 
 
 def java_hash(text: str) -> int:
-    """Returns Java's `String.hashCode`: over UTF-16 units, as a signed 32-bit number."""
+    """Return Java's `String.hashCode`: over UTF-16 units, as a signed 32-bit number."""
     value = 0
     for unit in memoryview(text.encode("utf-16-le", "surrogatepass")).cast("H"):
         value = (value * 31 + unit) & 0xFFFFFFFF
@@ -36,26 +36,26 @@ def java_hash(text: str) -> int:
 
 
 def trim(text: str) -> str:
-    """Returns a text without blanks at its ends, as Java's `String.trim` does."""
+    """Strip leading and trailing spaces and control characters, like Java's `String.trim`."""
     return text.strip(_BLANKS)
 
 
 @functools.lru_cache(maxsize=4096)
 def tag_hash(tag: str) -> int:
-    """Returns the value that ConsumeQueue units and subscriptions compare; 0 for no tag.
+    """Return the tag hash used by ConsumeQueue entries and subscriptions, or 0 for no tag.
 
-    Subscriptions cannot name blanks at the ends of a tag, so they do not count.
+    The tag is trimmed first, because a subscription cannot express surrounding whitespace.
     """
     return java_hash(trim(tag))
 
 
 def crc31(data: bytes | bytearray | memoryview) -> int:
-    """Returns the CRC-32 of zlib without its top bit, as stored records carry it."""
+    """Return the CRC-32 of zlib without its top bit, as stored records carry it."""
     return crc32(data) & 0x7FFFFFFF
 
 
 def pack_host(ip: str, port: int) -> bytes:
-    """Returns the address and port as stored: 8 bytes for IPv4, 20 for IPv6.
+    """Return the address and port as stored: 8 bytes for IPv4, 20 for IPv6.
 
     An IPv4 address mapped into IPv6 is packed as IPv4, which every client can read.
 
@@ -63,7 +63,7 @@ def pack_host(ip: str, port: int) -> bytes:
         InvalidParameterError: The address is not numeric or the port out of range.
     """
     if not 0 <= port <= 0xFFFF:
-        raise InvalidParameterError(f"port {port} lies outside [0, 65535]")
+        raise InvalidParameterError(f"invalid port {port}: expected 0 to 65535")
     try:
         if ":" in ip:
             address = socket.inet_pton(socket.AF_INET6, ip.partition("%")[0])
@@ -76,10 +76,10 @@ def pack_host(ip: str, port: int) -> bytes:
 
 
 def unpack_host(host: bytes) -> tuple[str, int]:
-    """Returns the address and port of 8 (IPv4) or 20 (IPv6) packed bytes.
+    """Return the address and port of a packed host.
 
     Raises:
-        InvalidParameterError: Another length.
+        InvalidParameterError: The length is neither 8 (IPv4) nor 20 (IPv6).
     """
     if len(host) not in (8, 20):
         raise InvalidParameterError(f"a packed host has 8 or 20 bytes, not {len(host)}")
@@ -89,25 +89,25 @@ def unpack_host(host: bytes) -> tuple[str, int]:
 
 @functools.lru_cache(maxsize=4096)
 def format_host(host: bytes) -> str:
-    """Returns `ip:port`, with brackets around IPv6, of a packed host."""
+    """Return `ip:port`, with brackets around IPv6, of a packed host."""
     ip, port = unpack_host(host)
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
 
 
 def offset_message_id(host: bytes, physical_offset: int) -> str:
-    """Returns the id made of a packed store host and a physical offset, in upper-case hex."""
+    """Return the id made of a packed store host and a physical offset, in upper-case hex."""
     return (host + _OFFSET.pack(physical_offset)).hex().upper()
 
 
 def offset_message_ids(host: bytes, physical_offsets: Sequence[int]) -> str:
-    """Returns the ids of several messages as one text, joined by commas; at least one."""
+    """Return the comma-separated offset message ids for one or more physical offsets."""
     pack = struct.Struct(f">{len(host)}sq").pack
     packed = b"".join(map(pack, repeat(host), physical_offsets))
     return packed.hex(",", len(host) + _OFFSET.size).upper()
 
 
 def parse_offset_message_id(text: str) -> tuple[str, int, int]:
-    """Returns the IP address, port and physical offset of an offset message id.
+    """Return the IP address, port and physical offset of an offset message id.
 
     A unique key has the same shape, so success does not prove that the text is an offset id.
 
@@ -122,17 +122,16 @@ def parse_offset_message_id(text: str) -> tuple[str, int, int]:
 
 
 class UniqueKeyGenerator:
-    """Makes the 32-digit upper-case ids that clients give their messages.
+    """Generator of the 32-digit uppercase hexadecimal ids that clients assign to messages.
 
-    The layout is RocketMQ's: IPv4 address, low 16 bits of the process id, 32 bits per process,
-    milliseconds since the start of the local month, 16-bit counter. Tools derive the beginning of
-    their search window from the milliseconds, so those are kept exact. Keys of one generator never
-    repeat: time and counter only go up, even when the clock goes back, and the 32 bits are drawn
-    anew with each month.
+    The layout is RocketMQ's: IPv4 address, low 16 bits of the process id, 32 random bits,
+    milliseconds since the start of the local month, and a 16-bit counter. The milliseconds are
+    exact, because tools derive their search window from them. A generator never repeats a key: time
+    and counter are monotonic even if the clock goes back, and the random bits change every month.
 
     Concurrency:
-        Any thread. Who the keys are from is drawn with the first of them: so a forked process
-        needs a generator that has made none before the fork.
+        Thread-safe. The prefix is chosen with the first key, so a forked process needs a generator
+        that was unused before the fork.
     """
 
     def __init__(
@@ -154,7 +153,7 @@ class UniqueKeyGenerator:
         self._month_stop_ms = 0
 
     def __call__(self) -> str:
-        """Returns the next key."""
+        """Return the next key."""
         now_ms = self._now_ms()
         with self._lock:
             value = self._last + 1
@@ -167,11 +166,7 @@ class UniqueKeyGenerator:
             return f"{self._prefix}{value & 0xFFFFFFFFFFFF:012X}"
 
     def take(self, count: int) -> list[str]:
-        """Returns the next keys: those that so many calls would return at this moment.
-
-        Args:
-            count: How many; 0 or more.
-        """
+        """Return the next `count` keys, as that many calls would. `count` may be 0."""
         if count == 1:
             return [self()]
         now_ms = self._now_ms()
@@ -179,7 +174,7 @@ class UniqueKeyGenerator:
             first = max(self._last + 1, now_ms << 16)
             last = first + count - 1
             if last >> 16 == first >> 16 and last >> 16 < self._month_stop_ms:
-                # All of one millisecond: only the counter differs.
+                # All keys fall in one millisecond, so only the counter differs.
                 self._last = last
                 first -= self._month_start_ms << 16
                 head = f"{self._prefix}{first >> 16 & 0xFFFFFFFF:08X}"

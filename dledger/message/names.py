@@ -17,29 +17,29 @@ _NAME = re.compile(r"[%|a-zA-Z0-9_-]+")
 
 
 def validate_topic(name: str) -> None:
-    """Checks a topic name.
+    """Validate a topic name.
 
     Raises:
-        InvalidParameterError: No text, empty, too long, or with characters outside
-            `%|a-zA-Z0-9_-`.
+        InvalidParameterError: The name is not a string, is empty or too long, or has characters
+            outside `%|a-zA-Z0-9_-`.
     """
     system = isinstance(name, str) and name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
     _validate("topic", name, TOPIC_LENGTH_MAX_SYSTEM if system else TOPIC_LENGTH_MAX)
 
 
 def validate_group(name: str) -> None:
-    """Checks the name of a producer or consumer group.
+    """Validate the name of a producer or consumer group.
 
     Raises:
-        InvalidParameterError: No text, empty, too long, or with characters outside
-            `%|a-zA-Z0-9_-`.
+        InvalidParameterError: The name is not a string, is empty or too long, or has characters
+            outside `%|a-zA-Z0-9_-`.
     """
     _validate("group", name, GROUP_LENGTH_MAX)
 
 
 def _validate(what: str, name: str, length_max: int) -> None:
     if name is not None and not isinstance(name, str):
-        raise InvalidParameterError(f"the {what} name is text, not {type(name).__name__}")
+        raise InvalidParameterError(f"the {what} name must be a string, not {type(name).__name__}")
     if not name:
         raise InvalidParameterError(f"the {what} name is empty")
     if len(name) > length_max:

@@ -1,7 +1,7 @@
 """The properties string of a message: `name 0x01 value 0x02`, repeated.
 
-Neither names nor values may hold the two separators, and no reader keeps an empty name or value,
-so we refuse to write what would come back different.
+Names and values cannot contain the separators, and readers drop empty names and values. The encoder
+rejects properties that would not survive a round trip.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dledger.codes import PROPERTIES_BYTES_MAX
 from dledger.errors import MessageRejectedError
 
-# Where a unique key lies that comes first; keys are of 32 digits.
+# Layout of a properties string that starts with a 32-digit unique key.
 KEY_MARK = b"UNIQ_KEY\x01"
 KEY_BYTES = 32
 _KEY_AT = len(KEY_MARK)
@@ -21,7 +21,7 @@ _SIMILAR_MAX = 64
 
 
 class Property:
-    """Names that RocketMQ itself gives a meaning to."""
+    """Names of RocketMQ's system properties."""
 
     KEYS = "KEYS"
     TAGS = "TAGS"
@@ -61,11 +61,11 @@ class Property:
     TTL = "TTL"
     CRC32 = "__CRC32#"
     TRACE_CONTEXT = "TRACE_CONTEXT"
-    # Ours: which user has opened a transaction. Only its half message has it.
+    # dledger extension: the user who opened a transaction. Set only on the half message.
     OPENER = "dlOpener"
 
 
-# Names that a user's own properties may not take, because brokers and clients act on them.
+# Names that user properties may not use, because brokers and clients interpret them.
 RESERVED_PROPERTIES = frozenset(
     value for name, value in vars(Property).items() if not name.startswith("_")
 ) | {
@@ -97,11 +97,11 @@ RESERVED_PROPERTIES = frozenset(
 
 
 def encode_properties(properties: Mapping[str, str]) -> bytes:
-    """Returns the properties string, ending in 0x02; empty for no properties.
+    """Encode a properties string, which ends in 0x02 unless it is empty.
 
     Raises:
-        MessageRejectedError: A name or value is empty, not encodable or holds a separator, or the
-            whole is longer than 32,767 bytes.
+        MessageRejectedError: A name or value is empty, cannot be encoded or contains a separator,
+            or the result exceeds 32,767 bytes.
     """
     if not properties:
         return b""
@@ -125,10 +125,10 @@ def encode_properties(properties: Mapping[str, str]) -> bytes:
 
 
 def decode_properties(raw: bytes) -> dict[str, str]:
-    """Returns the properties by name; the last of a repeated name wins.
+    """Decode a properties string. If a name is repeated, the last value wins.
 
-    Pieces without a separator or with an empty name or value are dropped, as every other reader
-    does; bytes that are not UTF-8 become U+FFFD.
+    As in other implementations, entries without a separator, a name or a value are dropped. Invalid
+    UTF-8 becomes U+FFFD.
     """
     properties: dict[str, str] = {}
     for piece in raw.decode("utf-8", "replace").split("\x02"):
@@ -139,22 +139,22 @@ def decode_properties(raw: bytes) -> dict[str, str]:
 
 
 class SimilarProperties:
-    """Decodes properties strings of which most differ in nothing but the unique key in front.
+    """Caching decoder for properties strings that differ only in a leading unique key.
 
-    Such are those of our producers. What follows the key is decoded once, and copied for the next
-    that ends the same; others are decoded as ever.
+    dledger's producers write such strings. The part after the key is decoded once and copied for
+    later strings with the same suffix. Other strings go to `decode_properties`.
     """
 
     __slots__ = ("_known",)
 
     def __init__(self) -> None:
-        # What follows a key -> properties with an empty key, or none: it holds a key as well.
+        # Suffix after the key -> properties with an empty key; {} if the suffix has another key.
         self._known: dict[bytes, dict[str, str]] = {}
 
     def decode(self, raw: bytes) -> dict[str, str]:
-        """Returns the same as `decode_properties`."""
+        """Return the same as `decode_properties`."""
         key = raw[_KEY_AT:_KEY_STOP]
-        # Of letters and digits only, so it holds neither separator.
+        # An alphanumeric key cannot contain a separator.
         if raw.startswith(KEY_MARK) and raw[_KEY_STOP:_REST_AT] == b"\x02" and key.isalnum():
             known = self.beside_key(raw[_REST_AT:])
             if known:
@@ -164,13 +164,13 @@ class SimilarProperties:
         return decode_properties(raw)
 
     def beside_key(self, rest: bytes) -> dict[str, str]:
-        """Returns the properties with an empty unique key in front; not to be changed.
+        """Return the cached properties, with an empty unique key first. Do not modify the result.
 
         Args:
-            rest: What follows the key and its separator.
+            rest: The bytes after the key and its separator.
 
         Returns:
-            Nothing if there is another unique key among the rest.
+            An empty dict if `rest` contains another unique key.
         """
         known = self._known.get(rest)
         return self._learn(rest) if known is None else known
@@ -184,13 +184,13 @@ class SimilarProperties:
 
 
 def split_keys(value: bytes) -> list[bytes]:
-    """Returns the keys in a KEYS property. Only U+0020 separates them, as in RocketMQ."""
+    """Return the keys in a KEYS property. Only U+0020 separates them, as in RocketMQ."""
     words = value.split(b" ")
     return [word for word in words if word] if b"" in words else words
 
 
 def get_property(raw: bytes, name: bytes) -> bytes | None:
-    """Returns one value out of a properties string without decoding the others.
+    """Return one value out of a properties string without decoding the others.
 
     Returns:
         The value, or `None` if the name is absent or its value empty.

@@ -1,6 +1,8 @@
-"""The handle with which a waiting message is recalled: base64 of five words.
+"""Recall handles, which identify a delayed message for cancellation.
 
-v1 <topic> <broker name> <delivery time in ms> <unique key>
+A handle is the base64 encoding of five words:
+
+    v1 <topic> <broker name> <delivery time in ms> <unique key>
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ _NUMBER = re.compile(r"-?[0-9]{1,18}")
 
 
 class RecallHandle(NamedTuple):
-    """What names a waiting message towards clients."""
+    """Client-visible identifier of a pending delayed message."""
 
     topic: str
     broker_name: str
@@ -25,16 +27,16 @@ class RecallHandle(NamedTuple):
     unique_key: str
 
     def encode(self) -> str:
-        """Returns the handle as clients get it."""
+        """Return the handle in its wire form."""
         words = (_VERSION, self.topic, self.broker_name, str(self.deliver_ms), self.unique_key)
         return base64.urlsafe_b64encode(" ".join(words).encode()).decode()
 
 
 def decode_handle(text: str) -> RecallHandle:
-    """Returns a handle as it was given out.
+    """Decode a recall handle.
 
     Raises:
-        InvalidParameterError: It is not one of version 1.
+        InvalidParameterError: The text is not a version 1 handle.
     """
     try:
         padded = text + "=" * (-len(text) % 4)

@@ -1,13 +1,13 @@
-"""Receipt handles of popped messages, and the fields of a pop's answer from which they are made.
+"""Receipt handles of popped messages, and the pop response fields they are built from.
 
-A handle says which message was given out, when and for how long. Eight words joined by spaces:
+A handle identifies one delivery of a message and its lease. It has eight space-separated words:
 
     start offset, pop time, invisible time, revive queue, retry mark, broker name, queue id, offset
 
-The first two name what was given out together (`broker.replicated.pop_table`). The revive queue is
-999 if the message was popped in order, else 0. The retry mark says of which topic the queue is: 0
-the topic that was asked for, 1 or 2 one of its group's retry topics. The broker does not send
-handles: it sends the start and the offsets of each queue, and the client puts them together.
+The first two identify the messages that were popped together (see `broker.replicated.pop_table`).
+The revive queue is 999 for an ordered pop, otherwise 0. The retry mark is 0 for the requested
+topic, and 1 or 2 for one of the consumer group's retry topics. The broker sends only the start and
+the offsets for each queue; the client assembles the handles.
 
 Source: RocketMQ `ExtraInfoUtil`.
 """
@@ -25,7 +25,7 @@ from dledger.errors import InvalidParameterError
 ORDER_REVIVE_QUEUE = 999
 NORMAL_MARK, RETRY_MARK, RETRY_MARK_V2 = "0", "1", "2"
 _NUMBER = re.compile(r"[0-9]{1,18}")
-# Further words are somebody else's, such as the physical offset that a proxy adds.
+# Extra words, such as the physical offset that a proxy appends, are ignored.
 _HANDLE = re.compile(
     r"([0-9]{1,18}) ([0-9]{1,18}) ([0-9]{1,18}) ([0-9]{1,18}) ([^ ]{0,16}) ([^ ]{0,255}) "
     r"([0-9]{1,18})(?: ([0-9]{1,18})(?: .{0,1024})?)?",
@@ -34,7 +34,7 @@ _HANDLE = re.compile(
 
 
 class ReceiptHandle(NamedTuple):
-    """Names one delivery of one message. Times in ms; `offset` is the message's queue offset."""
+    """Identifier of one delivery of a message. Times are in ms; `offset` is the queue offset."""
 
     start: int
     pop_ms: int
@@ -46,20 +46,20 @@ class ReceiptHandle(NamedTuple):
     offset: int
 
     def encode(self) -> str:
-        """Returns the handle as clients keep it, in the property POP_CK."""
+        """Return the handle as clients store it in the POP_CK property."""
         return " ".join(str(word) for word in self)
 
 
-@functools.lru_cache(maxsize=1024)  # who takes an acknowledgement in often hands it on
+@functools.lru_cache(maxsize=1024)  # an ack is often decoded again when it is passed on
 def decode_receipt(text: str, offset: int | None = None) -> ReceiptHandle:
-    """Returns a handle as a client sends it.
+    """Decode a receipt handle.
 
     Args:
         text: Eight words, or seven without the offset.
-        offset: Counts if the text holds none.
+        offset: Used if the text has no offset.
 
     Raises:
-        InvalidParameterError: It is none.
+        InvalidParameterError: The handle is malformed.
     """
     found = _HANDLE.fullmatch(text)
     place = None if found is None else found[8] or offset
@@ -79,19 +79,19 @@ def decode_receipt(text: str, offset: int | None = None) -> ReceiptHandle:
 
 
 def retry_mark(topic: str) -> str:
-    """Returns the mark of a topic's queues in handles and answers."""
+    """Return a topic's retry mark, as used in handles and pop responses."""
     if not topic.startswith(RETRY_PREFIX):
         return NORMAL_MARK
     return RETRY_MARK_V2 if "+" in topic else RETRY_MARK
 
 
 def encode_start_offsets(queues: Iterable[tuple[str, int, int]]) -> str:
-    """Returns `startOffsetInfo` of (topic, queue id, start)."""
+    """Return `startOffsetInfo` of (topic, queue id, start)."""
     return ";".join(f"{retry_mark(topic)} {queue} {start}" for topic, queue, start in queues)
 
 
 def encode_message_offsets(queues: Iterable[tuple[str, int, Sequence[int]]]) -> str:
-    """Returns `msgOffsetInfo` of (topic, queue id, queue offsets, ascending)."""
+    """Return `msgOffsetInfo` of (topic, queue id, queue offsets, ascending)."""
     return ";".join(
         f"{retry_mark(topic)} {queue} {','.join(map(str, offsets))}"
         for topic, queue, offsets in queues
@@ -99,7 +99,7 @@ def encode_message_offsets(queues: Iterable[tuple[str, int, Sequence[int]]]) -> 
 
 
 def encode_order_counts(messages: Iterable[tuple[str, int, int, int]]) -> str:
-    """Returns `orderCountInfo` of (topic, queue id, queue offset, failures so far)."""
+    """Return `orderCountInfo` of (topic, queue id, queue offset, failures so far)."""
     return ";".join(
         f"{retry_mark(topic)} qo{queue}%{offset} {count}"
         for topic, queue, offset, count in messages
@@ -107,7 +107,7 @@ def encode_order_counts(messages: Iterable[tuple[str, int, int, int]]) -> str:
 
 
 def decode_start_offsets(text: str) -> dict[tuple[str, int], int]:
-    """Returns the starts of `startOffsetInfo` by (retry mark, queue id).
+    """Return the starts of `startOffsetInfo` by (retry mark, queue id).
 
     Raises:
         InvalidParameterError: It is malformed.

@@ -1,8 +1,9 @@
-"""Records of RocketMQ's message trace, as the bodies of messages in the trace topic. Pure.
+"""Codec for RocketMQ's message trace records, the bodies of the trace topic. No I/O.
 
-A body is a row of records, each ended by 0x02, whose fields are joined by 0x01.
+A body is a sequence of records. Each record ends in 0x02, and its fields are separated by 0x01.
+Newer senders append fields, which older readers ignore.
 
-Source: RocketMQ `TraceDataEncoder`. Newer senders append fields; readers take what they know.
+Source: RocketMQ `TraceDataEncoder`.
 """
 
 from __future__ import annotations
@@ -14,24 +15,24 @@ import msgspec
 
 TRACE_TOPIC: Final = "RMQ_SYS_TRACE_TOPIC"
 REGION: Final = "DefaultRegion"
-# Kinds of messages, by their number on the wire.
+# Message types, by wire value.
 NORMAL, HALF, COMMIT, DELAY, ORDER = range(5)
-# What a consumer made of a message, by its number on the wire.
+# Consume results, by wire value.
 CONSUMED, TIMED_OUT, RAISED, RETURNED_NOTHING, FAILED = range(5)
 
 _FIELD, _RECORD = "\x01", "\x02"
-# What Java writes for tags and keys that a message has not. An empty last field would be fatal:
-# its reader splits in a way that drops it and then looks for it.
+# Java's placeholder for missing tags and keys. The last field must not be empty: Java's reader
+# drops it when splitting and then fails to index it.
 _NOTHING = "null"
 _NUMBER_LENGTH_MAX = 19
 
 
 class Published(msgspec.Struct, frozen=True, kw_only=True):
-    """A message was sent, or not.
+    """Trace record of a send attempt.
 
     Attributes:
-        time_ms: When the send began.
-        took_ms: How long it took.
+        time_ms: Start time of the send.
+        took_ms: Duration of the send.
         store_host: Address of the broker.
     """
 
@@ -51,7 +52,7 @@ class Published(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Delivering(msgspec.Struct, frozen=True, kw_only=True):
-    """A message was handed to a consumer. `request_id` joins it to its `Delivered`."""
+    """Trace record of the start of a delivery. `request_id` links it to its `Delivered`."""
 
     time_ms: int
     group: str
@@ -63,7 +64,7 @@ class Delivering(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Delivered(msgspec.Struct, frozen=True, kw_only=True):
-    """A consumer is done with a message. `time_ms` and `group` are 0 and empty from old senders."""
+    """Trace record of the end of a delivery. Old senders omit `time_ms` and `group`."""
 
     request_id: str
     message_id: str
@@ -79,12 +80,12 @@ Record = Published | Delivering | Delivered
 
 
 def encode_trace(records: Iterable[Record]) -> bytes:
-    """Returns the body of a trace message."""
+    """Return the body of a trace message."""
     return "".join(_FIELD.join(_fields(record)) + _RECORD for record in records).encode()
 
 
 def decode_trace(body: bytes) -> list[Record]:
-    """Returns the records of a trace message; of other kinds or torn, they are left out."""
+    """Decode the records of a trace message, skipping unknown and truncated ones."""
     records: list[Record] = []
     for text in body.decode("utf-8", "replace").split(_RECORD):
         record = _record(text.split(_FIELD))

@@ -1,7 +1,8 @@
-"""Batches whose messages differ in body and unique key only: read and stored by column.
+"""Column-wise decoding and storing of uniform batches.
 
-Most batches are of this kind. What their messages share is then looked at, and packed, once, and
-the rest is done for all of them at a time; message by message it would cost several times as much.
+The messages of a uniform batch differ only in body and unique key, which is true of most batches.
+Shared fields are validated and packed once, and the rest is processed in bulk. That is several
+times faster than handling each message.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ _CHECKSUM_BITS = 0x7FFFFFFF
 
 
 class SimilarBatch(NamedTuple):
-    """A batch by column.
+    """A uniform batch in columnar form.
 
     Attributes:
-        flag: Of every message.
-        bodies: One for each message, in order.
-        before: The properties in front of the unique key; they end in its name.
-        keys: One for each message, letters and digits only, all of one length.
-        after: The properties behind the unique key; they begin with its end mark.
+        flag: The flag of every message.
+        bodies: Message bodies, in order.
+        before: Properties bytes before the unique key's value, ending with its name.
+        keys: Unique keys, alphanumeric and all of the same length.
+        after: Properties bytes after the unique key's value, starting with its terminator.
     """
 
     flag: int
@@ -43,16 +44,16 @@ class SimilarBatch(NamedTuple):
 
     @property
     def others(self) -> bytes:
-        """What stands beside the unique key in the properties."""
+        """The properties string without the unique key."""
         return self.before[: -len(UNIQUE_KEY_MARK)] + self.after[1:]
 
 
 def similar_batch(buffer: bytes) -> SimilarBatch | None:
-    """Returns the body of a batch send by column; None if its messages are not certainly alike.
+    """Decode a batch body into columns, or return None if it is not clearly uniform.
 
-    None says nothing about the batch: `iter_batch` reads any, and knows what is wrong with it.
+    None does not mean that the batch is invalid. `iter_batch` decodes any batch and reports errors.
 
-    Cost: about 0.3 µs for each message if all bodies are of one length, else 0.7 µs.
+    Cost: about 0.3 µs per message if all bodies have the same length, otherwise 0.7 µs.
     """
     head, tail = _HEAD.size, _U16.size
     if len(buffer) < head + tail:
@@ -68,7 +69,7 @@ def similar_batch(buffer: bytes) -> SimilarBatch | None:
     if mark_at < 0 or key_stop <= key_at or (mark_at and properties[mark_at - 1] != 2):
         return None
     before, after = properties[:key_at], properties[key_stop:]
-    lead = _U16.pack(properties_bytes) + before  # what stands between body and key
+    lead = _U16.pack(properties_bytes) + before  # the bytes between body and key
     columns = _equally_long(buffer, size, body_bytes, len(lead), key_stop - key_at)
     columns = columns or _by_one(buffer, size - body_bytes, lead, after)
     if columns is None:
@@ -84,7 +85,7 @@ def similar_batch(buffer: bytes) -> SimilarBatch | None:
 def _equally_long(
     buffer: bytes, size: int, body_bytes: int, lead_bytes: int, key_bytes: int
 ) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
-    """Returns bodies and keys if all else is the same in all elements, byte for byte."""
+    """Return the bodies and keys if all other bytes are identical in every element."""
     count, rest = divmod(len(buffer), size)
     if rest:
         return None
@@ -100,7 +101,7 @@ def _equally_long(
 def _by_one(
     buffer: bytes, fixed_bytes: int, lead: bytes, after: bytes
 ) -> tuple[Sequence[bytes], Sequence[bytes]] | None:
-    """Returns bodies and keys if all else but the lengths of bodies is the same."""
+    """Return the bodies and keys if the elements otherwise differ only in body length."""
     bodies: list[bytes] = []
     keys: list[bytes] = []
     flag_of_all: int = _HEAD.unpack_from(buffer)[1]
@@ -130,11 +131,11 @@ def _by_one(
 
 
 class StoredRun:
-    """A batch as it is stored, but for the place and the time, which `pieces` puts in.
+    """A uniform batch in stored form, except for the offsets and store time that `pieces` adds.
 
     Attributes:
-        sizes: Stored bytes of each message.
-        size_bytes: Their sum.
+        sizes: Stored size of each message.
+        size_bytes: Sum of `sizes`.
     """
 
     __slots__ = (
@@ -158,15 +159,15 @@ class StoredRun:
         *,
         suffix: bytes,
     ) -> None:
-        """Prepares it.
+        """Compute the sizes and checksums.
 
         Args:
-            template: What messages of the topic share.
-            born_timestamp_ms: Of all; fits 64 bits.
-            born_host: Packed address of the sender, as long as the template says.
-            queue_id: Where they go.
+            template: Fields shared by the topic's messages.
+            born_timestamp_ms: Must fit in 64 bits.
+            born_host: The producer's packed address, of the length that the template expects.
+            queue_id: Destination queue.
             batch: The messages.
-            suffix: Properties that are added to those of each message. With them they fit.
+            suffix: Properties appended to each message. The caller has checked the size limit.
         """
         self._template = template
         self._born = _I64.pack(born_timestamp_ms) + born_host
@@ -186,18 +187,16 @@ class StoredRun:
         return len(self._batch.before) + len(self._batch.keys[0]) + len(self._trail)
 
     def positions(self, first: int) -> list[int]:
-        """Returns the physical offset of each message, if the first one is at this."""
+        """Return the physical offset of each message, given that of the first."""
         return list(accumulate(self.sizes[:-1], initial=first))
 
     def pieces(
         self, first_queue_offset: int, positions: Sequence[int], store_timestamp_ms: int
     ) -> Iterator[bytes]:
-        """Yields the stored messages, one after the other, in pieces that are to be joined.
+        """Yield byte strings that concatenate to the stored messages.
 
-        Args:
-            first_queue_offset: Of the first message; the others follow.
-            positions: From `positions`.
-            store_timestamp_ms: Of all.
+        Queue offsets are consecutive from `first_queue_offset`. `positions` comes from the method
+        of that name.
         """
         template, batch = self._template, self._batch
         count = len(self.sizes)
@@ -213,7 +212,7 @@ class StoredRun:
         )
         middle = template.middle(self._born, store_timestamp_ms)
         lead = template.topic + _U16.pack(self._properties_bytes) + batch.before
-        # All at once: the number of elements is a batch's.
+        # The finite columns all have the batch's length and end the zip.
         return chain.from_iterable(
             zip(
                 fronts,

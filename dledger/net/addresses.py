@@ -1,4 +1,4 @@
-"""Addresses as people write them: `host:port`, an IPv6 host in brackets."""
+"""Parsing and formatting of `host:port` addresses, with IPv6 hosts in brackets."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 Address = IPv4Address | IPv6Address
 
-_LIKE_IPV4 = re.compile(r"[0-9]+(?:\.[0-9]+){3,}\.?")  # 127.1 is one, for the system
+# four or more parts: the system accepts 127.1
+_LIKE_IPV4 = re.compile(r"[0-9]+(?:\.[0-9]+){3,}\.?")
 _NOT_IN_HOSTS = frozenset(" \t\r\n;,/[]")
 
 
 def split_address(text: str) -> tuple[str, int] | None:
-    """Returns host, without its brackets, and port; None if it is no address."""
+    """Return the host, without brackets, and the port. Return None if the address is invalid."""
     host, colon, port = text.strip().rpartition(":")
     host = plain_host(host)
     if not colon or not host or not port.isascii() or not port.isdigit():
@@ -26,12 +27,12 @@ def split_address(text: str) -> tuple[str, int] | None:
 
 
 def is_misspelt_ipv4(host: str) -> bool:
-    """Whether a host is meant to be an IPv4 address and is none: 10.0.0.256."""
+    """Return whether a host looks like an IPv4 address but is invalid, such as 10.0.0.256."""
     return _LIKE_IPV4.fullmatch(plain_host(host)) is not None and numeric_address(host) is None
 
 
 def same_address(text: str) -> str:
-    """Returns an address in the spelling that all its spellings share."""
+    """Return the canonical form of an address, for comparison."""
     address = split_address(text)
     if address is None:
         return text
@@ -40,19 +41,19 @@ def same_address(text: str) -> str:
 
 
 def join_address(host: str, port: int) -> str:
-    """Returns the address that `split_address` takes apart again."""
+    """Format a host and port as an address. The inverse of `split_address`."""
     host = plain_host(host)
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def plain_host(host: str) -> str:
-    """Returns a host as the system takes it: an IPv6 one without brackets."""
+    """Remove the brackets from an IPv6 host."""
     return host[1:-1] if host.startswith("[") and host.endswith("]") else host
 
 
 @lru_cache(maxsize=256)
 def numeric_address(host: str) -> Address | None:
-    """Returns the address that a host is itself; None for a name, which has to be looked up."""
+    """Parse a host as an IP address. Return None for a host name."""
     try:
         return ip_address(plain_host(host))
     except ValueError:
@@ -60,5 +61,5 @@ def numeric_address(host: str) -> Address | None:
 
 
 def split_list(text: str) -> list[str]:
-    """Returns the addresses of a text in which they are joined by `;` or `,`."""
+    """Split a list of addresses separated by `;` or `,`."""
     return [part.strip() for part in text.replace(",", ";").split(";") if part.strip()]

@@ -1,20 +1,20 @@
-"""Open files of a server: every connection takes one, and so does what it stores."""
+"""File descriptor limits of a server, which connections and storage share."""
 
 from __future__ import annotations
 
 import resource
 from typing import Final
 
-# Of those that a process may have, so many are not for connections.
+# Descriptors that connections may not use.
 RESERVED: Final = 128
 _WANTED: Final = 1 << 20
-_LEAST: Final = 10_240  # what macOS allows where it says "no limit"
+_LEAST: Final = 10_240  # the actual maximum on macOS when it reports no limit
 
 
 def raise_limit() -> int:
-    """Lets this process open as many files as it may at all; returns how many that are.
+    """Raise the soft limit on open files as far as allowed, and return the new limit.
 
-    The usual limit of 1,024 is there for programs that use `select`, which we do not.
+    The usual limit of 1,024 exists for `select`, which dledger does not use.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in (_WANTED, _LEAST):
@@ -31,11 +31,11 @@ def raise_limit() -> int:
 
 
 def is_reserved(descriptor: int) -> bool:
-    """Whether a new connection took one of the descriptors that are not for connections.
+    """Return whether a descriptor is in the reserved range at the top of the limit.
 
-    The system gives the lowest free number, so that only the last ones are left by then.
+    The kernel assigns the lowest free number, so a high number means that few are left.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return False
-    return descriptor >= soft - min(RESERVED, soft // 8)  # macOS begins with 256
+    return descriptor >= soft - min(RESERVED, soft // 8)  # the default on macOS is only 256

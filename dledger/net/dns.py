@@ -1,9 +1,9 @@
-"""Names of hosts, looked up so that a DNS server that is silent stops nobody.
+"""Caching host name resolution that tolerates an unresponsive DNS server.
 
-The system's resolver asks a second server only after 5 s: longer than an attempt to connect lasts.
-So a look-up outlives the attempts that wait for it, and the next one finds its answer. Later a name
-is looked up again, because it may point elsewhere by then; but when that takes long, the last
-answer does.
+The system resolver tries a second server only after 5 s, which is longer than a connection attempt.
+A lookup therefore outlives the attempts that wait for it, and a later attempt uses its result.
+Names are resolved again after `FRESH_S`, since addresses can change. If that is slow, the previous
+result is used.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from dledger.runtime.daemon_thread import DaemonThread, for_this_thread
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 FRESH_S: Final = 1.0
-# For a new answer where there is an old one, and for all but the last address.
+# Timeout for refreshing a cached result, and for connecting to any address but the last.
 PATIENCE_S: Final = 0.3
-MEET_S: Final = 12.0  # the system's resolver has asked two servers by then
-THREADS_MAX: Final = 32  # a silent server may hold each for half a minute
+MEET_S: Final = 12.0  # long enough for the system resolver to try two servers
+THREADS_MAX: Final = 32  # an unresponsive server can block each thread for 30 s
 NAMES_MAX: Final = 1024
 
-# What says that a name has no address. Everything else is trouble on the way to the answer.
+# Errors that mean the name does not exist. All other errors are treated as transient.
 _NO_ADDRESS: Final = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)}
 
 
@@ -41,44 +41,45 @@ class _Answer(NamedTuple):
 
 
 class Lookups:
-    """Looks names up in threads of its own: none of them holds up the end of the process.
+    """Caching resolver. It uses daemon threads, so lookups never delay process exit.
 
     Concurrency:
-        For any number of threads and event loops; coroutines are safe to cancel.
+        Thread-safe, and usable from several event loops. Coroutines are safe to cancel.
     """
 
     def __init__(
         self, resolve: Callable[[str], Sequence[str]] | None = None, clock: Clock | None = None
     ) -> None:
-        """Looks nothing up yet.
+        """Create a resolver.
 
         Args:
-            resolve: Returns the addresses of a name, or raises OSError; the system's by default.
-            clock: For the age of answers.
+            resolve: Returns the addresses of a name or raises OSError. Defaults to the system
+                resolver.
+            clock: Measures the age of cached results.
         """
         self._resolve = resolve or system_addresses
         self._clock = clock or SystemClock()
-        self._answers: dict[str, _Answer] = {}  # the oldest first
+        self._answers: dict[str, _Answer] = {}  # oldest first
         self.forked()
         forks.tell_in_child(self)
 
     def forked(self) -> None:
-        """Begins anew in a child: the threads are the parent's."""
+        """Reset the thread state in a forked child."""
         self._lock = threading.Lock()
         self._under_way: dict[str, Future[Sequence[str]]] = {}
         self._queue: deque[str] = deque()
         self._thread_count = 0
 
     async def find(self, host: str) -> Sequence[str]:
-        """Returns the addresses of a host, at least one. One that is an address itself is it.
+        """Return at least one address of a host. An IP address resolves to itself.
 
         Raises:
-            OSError: It has none, or nobody knows.
+            OSError: The name does not exist, or resolution failed.
         """
         known, asked = self._look(host)
         if asked is None:
             return known
-        answer = asyncio.wrap_future(asked)  # which cannot be cancelled, as it has begun
+        answer = asyncio.wrap_future(asked)  # already running, so cancellation does not stop it
         if not known:
             return await answer
         try:
@@ -88,7 +89,7 @@ class Lookups:
             return known
 
     def find_blocking(self, host: str) -> Sequence[str]:
-        """Does the same where there is no event loop, or nothing else for it to do."""
+        """Resolve a host like `find`, but block the calling thread."""
         known, asked = self._look(host)
         if asked is None:
             return known
@@ -98,9 +99,9 @@ class Lookups:
             return known
 
     async def meet(self, addresses: Iterable[str]) -> None:
-        """Waits until the names in addresses have been looked up for the first time, not for long.
+        """Resolve the uncached host names in `addresses`, waiting at most `WARM_UP_TIMEOUT_S`.
 
-        Whatever came of it: that is for the one to see who connects.
+        Errors are ignored here. They surface when connecting.
         """
         places = {split_address(address) for address in addresses}
         hosts = {host for host, _ in filter(None, places) if numeric_address(host) is None}
@@ -112,11 +113,11 @@ class Lookups:
             await asyncio.gather(*finding, return_exceptions=True)
 
     def is_awaited(self, host: str) -> bool:
-        """Returns whether a name has been asked for, and has never been answered."""
+        """Return whether a lookup of a host is in flight and no result is cached."""
         return host in self._under_way and host not in self._answers
 
     def _look(self, host: str) -> tuple[Sequence[str], Future[Sequence[str]] | None]:
-        """Returns what is known, and what to wait for if that is not enough."""
+        """Return the cached addresses, and a future for the lookup if they are missing or stale."""
         if numeric_address(host) is not None:
             return [plain_host(host)], None
         with self._lock:
@@ -135,17 +136,19 @@ class Lookups:
         return () if known is None else known.addresses, asked
 
     def _start_thread(self) -> None:
-        """Not under the lock: green threads switch here, and the lock may be older than they."""
+        """Start a worker. Call unlocked: green threads switch here, and the lock may be native."""
         try:
             DaemonThread(self._work, "look-up").start()
-        except RuntimeError as error:  # the system has none left
+        except RuntimeError as error:  # out of threads
             failed = []
             with self._lock:
                 self._thread_count -= 1
                 while self._queue and not self._thread_count:
                     failed.append(self._under_way.pop(self._queue.pop()))
             for asked in failed:
-                asked.set_exception(OSError(errno.EAGAIN, f"no thread to look a name up: {error}"))
+                asked.set_exception(
+                    OSError(errno.EAGAIN, (f"cannot start a thread for a DNS lookup: {error}"))
+                )
 
     def _work(self) -> None:
         while True:
@@ -176,15 +179,15 @@ class Lookups:
 
 
 def system_addresses(host: str) -> list[str]:
-    """Returns what the system's resolver says, in the order in which it advises to try them.
+    """Return a host's addresses from the system resolver, in its order of preference.
 
     Raises:
-        OSError: The host has no address, or no DNS server answers.
+        OSError: The host has no address, or no DNS server responds.
     """
     try:
         found = for_this_thread("socket", "getaddrinfo")(host, None, type=socket.SOCK_STREAM)
-    except UnicodeError as error:  # a part of the name is empty or too long
-        raise socket.gaierror(socket.EAI_NONAME, f"no name of a host: {error}") from error
+    except UnicodeError as error:  # a label is empty or too long
+        raise socket.gaierror(socket.EAI_NONAME, f"invalid host name: {error}") from error
     return list(dict.fromkeys(_with_zone(place) for *_, place in found))
 
 
@@ -202,25 +205,21 @@ NAMES: Final = Lookups()
 async def connect_to(
     make: Callable[[], P], host: str, port: int, **settings: Any
 ) -> tuple[asyncio.Transport, P]:
-    """Connects to the first address of a host that takes connections.
+    """Connect to the first address of a host that accepts the connection.
 
-    Args:
-        make: Makes the protocol.
-        host: A name or an address.
-        port: Its port.
-        settings: More of `loop.create_connection`.
+    `make` and `settings` are passed to `loop.create_connection`.
 
     Raises:
-        OSError: The host has no address, or nobody takes connections there.
+        OSError: The host has no address, or all addresses failed.
 
     Concurrency:
-        Safe to cancel. There is no timeout; a look-up that is not waited for goes on.
+        Safe to cancel; the lookup continues. There is no overall timeout.
     """
     loop = asyncio.get_running_loop()
     *first, last = await NAMES.find(host)
     for address in first:
         try:
-            async with asyncio.timeout(PATIENCE_S):  # one of a machine that is gone never answers
+            async with asyncio.timeout(PATIENCE_S):  # a dead machine never responds
                 return await loop.create_connection(make, address, port, **settings)
         except OSError:
             continue
@@ -228,8 +227,8 @@ async def connect_to(
 
 
 def unanswered(address: str) -> str:
-    """Returns, of an address not reached in time, that its name is why; "" if it is not."""
+    """Return the reason for a connect timeout if DNS is the cause, otherwise an empty string."""
     place = split_address(address)
     if place is None or not NAMES.is_awaited(place[0]):
         return ""
-    return f"no DNS server has said yet where {place[0]} is"
+    return f"no DNS response yet for {place[0]}"

@@ -1,15 +1,11 @@
-"""Ways to end a connection that a transport's own methods do not quite give.
+"""Socket helpers: half-close, reset, closing listeners and TCP keepalive.
 
-Closing a listener so that nothing accepted is left behind.
+`close_listener` avoids a race in asyncio, which accepts a connection in one loop iteration and
+creates its transport in the next. If the listener closes in between, the socket leaks and its peer
+waits until garbage collection (Python issue 109564).
 
-asyncio accepts a connection in one turn of its loop and makes the transport in the next one, which
-fails if the listener was closed in between: nobody then owns the socket, and its peer waits until
-the garbage collector finds it (Python issue 109564).
-
-Makes the system notice a peer that has gone without a word: a machine without power, a cable.
-
-A connection without traffic is silent by nature, and unconfirmed bytes are sent again for a quarter
-of an hour before TCP gives up. Both are too long for whoever waits for an answer.
+`keep_alive` detects dead peers, for example after a power loss. By default TCP never probes an idle
+connection, and retransmits unacknowledged data for about 15 minutes.
 """
 
 from __future__ import annotations
@@ -23,10 +19,10 @@ _NO_LINGERING = struct.pack("ii", 1, 0)
 
 
 def half_close(transport: asyncio.WriteTransport) -> None:
-    """Tells the peer that nothing more comes; cuts the connection if the peer has reset it.
+    """Send EOF, or abort the connection if the peer has reset it.
 
-    asyncio raises for a reset that its loop has not seen yet. Our last bytes cause one themselves
-    when the peer has closed just before.
+    asyncio raises an error for a reset that its loop has not seen yet. The last write can itself
+    trigger that reset if the peer has just closed.
     """
     try:
         transport.write_eof()
@@ -35,30 +31,28 @@ def half_close(transport: asyncio.WriteTransport) -> None:
 
 
 def reset(transport: asyncio.WriteTransport) -> None:
-    """Cuts a connection, and takes back what the system has not delivered yet.
+    """Abort a connection with a TCP reset, discarding data in the kernel's send buffer.
 
-    After `abort` alone the system goes on sending that, also seconds later. A request would then
-    arrive behind its own repetition on a new connection, and behind all that came after it: a
-    deletion behind the topic that was created again, a grant behind its revocation.
+    After a plain `abort` the kernel keeps sending that data, even seconds later. A request could
+    then arrive after its own retry and after later requests: for example, a topic deletion after
+    the topic was recreated, or a grant after its revocation.
     """
     connection = transport.get_extra_info("socket")
     if connection is not None:
-        with suppress(OSError, ValueError):  # it may be closed already; uvloop raises the second
+        with suppress(OSError, ValueError):  # already closed; uvloop raises ValueError
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGERING)
     transport.abort()
 
 
 def close_listener(listener: asyncio.Server) -> asyncio.Future[None]:
-    """Accepts nothing more from now on, and closes at the loop's next turn.
+    """Stop accepting now, and close the listener in the next loop iteration.
 
-    Open connections stay. What was accepted in this very turn still gets its `connection_made`,
-    before the returned future is done: the protocols have to refuse by themselves from now on.
-
-    Args:
-        listener: Serving, or closed already, which is no error.
+    Open connections are not affected. A connection accepted in the current iteration still gets
+    `connection_made` before the returned future completes, so protocols must reject it themselves.
+    The listener may already be closed.
 
     Returns:
-        Done when the address is free. It need not be awaited.
+        A future that completes when the address is free. Awaiting it is optional.
     """
     loop = asyncio.get_running_loop()
     closed: asyncio.Future[None] = loop.create_future()
@@ -71,7 +65,7 @@ def close_listener(listener: asyncio.Server) -> asyncio.Future[None]:
     if listener.is_serving():
         for listening in listener.sockets:
             loop.remove_reader(listening.fileno())
-        # Behind the tasks that make the transports of what was accepted.
+        # Runs after the tasks that create transports for accepted connections.
         loop.call_soon(close)
     else:
         close()
@@ -79,23 +73,23 @@ def close_listener(listener: asyncio.Server) -> asyncio.Future[None]:
 
 
 DIALED_SILENT_S = 10.0
-# Clients may stop reading for a while, and a peer that takes nothing looks like one that is gone.
+# Longer, because a client that pauses reading looks the same as a dead one.
 ACCEPTED_SILENT_S = 20.0
 _INTERNET = (socket.AF_INET, socket.AF_INET6)
 
 
 def keep_alive(connection: socket.socket | None, silent_s: float) -> None:
-    """Lets a TCP connection end when its peer has confirmed nothing for so long.
+    """Make a TCP connection fail if the peer acknowledges nothing for `silent_s` seconds.
 
     Args:
-        connection: Connected; None does nothing (a transport without a socket).
-        silent_s: At least 2. What nobody has to confirm is asked for three times in this time.
+        connection: A connected socket. None is ignored.
+        silent_s: At least 2. An idle connection is probed three times in this period.
     """
-    # A simulated one has no family.
+    # Simulated sockets have no family.
     if connection is None or getattr(connection, "family", None) not in _INTERNET:
         return
     pause_s = max(1, int(silent_s / 4))
-    # macOS has another name for the first, and not the last.
+    # macOS calls the first option TCP_KEEPALIVE and lacks TCP_USER_TIMEOUT.
     idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
     options = {
         idle: pause_s,
@@ -103,7 +97,7 @@ def keep_alive(connection: socket.socket | None, silent_s: float) -> None:
         "TCP_KEEPCNT": 3,
         "TCP_USER_TIMEOUT": int(silent_s * 1000),
     }
-    with suppress(OSError, ValueError):  # it may be closed already; uvloop raises the second
+    with suppress(OSError, ValueError):  # already closed; uvloop raises ValueError
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():
             number = getattr(socket, name, None)

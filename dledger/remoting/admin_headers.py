@@ -1,8 +1,7 @@
-"""Typed headers of what admin tools ask brokers beyond topics and groups; see `headers`.
+"""Typed headers of administrative requests to brokers.
 
-Typed headers of the requests that move consumer groups (222, 314); see `headers`.
-
-How a topic's settings are asked for.
+They cover statistics, consumer inspection, message lookup, offset resets and topic configuration.
+See `headers` for the conventions.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ class ConsumeTimeSpanHeader(Struct, kw_only=True):
 
 
 class QueryConsumeQueueHeader(Struct, kw_only=True):
-    """QUERY_CONSUME_QUEUE. Without a group: no filter is shown."""
+    """QUERY_CONSUME_QUEUE. The response includes filter results only if `group` is set."""
 
     topic: str
     queue_id: Int32 = field(name="queueId")
@@ -51,7 +50,7 @@ class QuerySubscriptionHeader(Struct, kw_only=True):
 
 
 class GetConsumerStatusHeader(Struct, kw_only=True):
-    """INVOKE_BROKER_TO_GET_CONSUMER_STATUS. Without a client: all members."""
+    """INVOKE_BROKER_TO_GET_CONSUMER_STATUS. An empty `client_address` selects all members."""
 
     topic: str
     group: str
@@ -79,24 +78,24 @@ class ConsumeDirectlyHeader(Struct, kw_only=True):
 
 
 class SubscriptionDifferencesHeader(Struct, kw_only=True):
-    """GET_SUBSCRIPTION_DIFFERENCES, ours. Without a group: all."""
+    """GET_SUBSCRIPTION_DIFFERENCES (dledger extension). An empty `group` selects all groups."""
 
     group: str = ""
 
 
 class BacklogHeader(Struct, kw_only=True):
-    """GET_BACKLOG, ours."""
+    """GET_BACKLOG (dledger extension)."""
 
     group: str
 
 
 class ListTimersHeader(Struct, kw_only=True):
-    """LIST_TIMERS, ours.
+    """LIST_TIMERS (dledger extension).
 
     Attributes:
-        topic: Where they will go; empty: all that one may see.
-        unique_key: Only the copies of this message.
-        count: At most so many.
+        topic: Destination topic. Empty selects all topics that the user may see.
+        unique_key: If set, list only copies of this message.
+        count: Maximum number of results.
     """
 
     topic: str = ""
@@ -105,25 +104,25 @@ class ListTimersHeader(Struct, kw_only=True):
 
 
 class FindMessagesHeader(Struct, kw_only=True):
-    """FIND_MESSAGES, ours: in all topics, by a key or the unique key."""
+    """FIND_MESSAGES (dledger extension): search all topics by key or unique key."""
 
     key: str
 
 
 class LocateMessageHeader(Struct, kw_only=True):
-    """LOCATE_MESSAGE, ours: what one replica knows of the message at a physical offset."""
+    """LOCATE_MESSAGE (dledger extension): get a message's replication state on one replica."""
 
     physical_offset: Int64 = field(name="offset")
 
 
 class LocateMessageResponse(Struct, kw_only=True):
-    """The answer. `index` and `term` are those of its log entry.
+    """Response to LOCATE_MESSAGE. `index` and `term` identify the message's log entry.
 
     Attributes:
-        unique_key: Of the message that lies there; with it the asker knows that it is his.
-        is_durable: The entry is on this replica's disk.
-        is_applied: It can be read here.
-        is_leader: This replica leads.
+        unique_key: Key of the message found, so the client can verify that it is the right one.
+        is_durable: Whether the entry is synced to this replica's disk.
+        is_applied: Whether the message can be read from this replica.
+        is_leader: Whether this replica is the leader.
     """
 
     replica_id: str = field(name="replicaId")
@@ -136,7 +135,10 @@ class LocateMessageResponse(Struct, kw_only=True):
 
 
 class ResetOffsetHeader(Struct, kw_only=True):
-    """INVOKE_BROKER_TO_RESET_OFFSET. `timestamp_ms` -1: the end; `queue_id` -1: all queues."""
+    """INVOKE_BROKER_TO_RESET_OFFSET.
+
+    A `timestamp_ms` of -1 means the end of the queue. A `queue_id` of -1 means all queues.
+    """
 
     group: str
     topic: str
@@ -146,7 +148,7 @@ class ResetOffsetHeader(Struct, kw_only=True):
 
 
 class CloneGroupOffsetHeader(Struct, kw_only=True):
-    """CLONE_GROUP_OFFSET. Without a topic: all."""
+    """CLONE_GROUP_OFFSET. An empty `topic` selects all topics."""
 
     source_group: str = field(name="srcGroup")
     target_group: str = field(name="destGroup")
@@ -155,11 +157,11 @@ class CloneGroupOffsetHeader(Struct, kw_only=True):
 
 
 def topic_header(config: TopicConfig, attributes: str = "") -> CreateTopicHeader:
-    """Returns the request's header that gives a topic these settings.
+    """Return the UPDATE_AND_CREATE_TOPIC header for a topic configuration.
 
     Args:
-        config: The settings; its attributes are left alone.
-        attributes: Changes of them, `+name=value` or `-name`, joined by commas.
+        config: Topic configuration. Its `attributes` are ignored.
+        attributes: Comma-separated attribute changes, each `+name=value` or `-name`.
     """
     return CreateTopicHeader(
         topic=config.name,

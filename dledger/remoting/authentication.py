@@ -1,7 +1,7 @@
-"""How a connection to a server shows whose it is.
+"""Client side of authentication for remoting connections.
 
-Our servers are told once: they make up a number, and the client signs it. RocketMQ's own know no
-logins; there each request carries a signature.
+A dledger server authenticates a connection once: it sends a nonce, which the client signs. Apache
+RocketMQ servers have no login, so each request to them carries a signature.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from dledger.errors import ConnectFailedError, NotAdmittedError
 if TYPE_CHECKING:
     from dledger.remoting.connection import Body, Link
 
-# Asked for at each new connection: a file with a new secret counts from then on.
+# Called for each new connection, so that a rotated secret takes effect without a restart.
 CredentialsSource = Callable[[], Credentials]
 
 _fields = msgspec.json.Decoder(dict[str, str])
 
 
 async def log_in(link: Link, credentials: Credentials, timeout_s: float) -> bool:
-    """Makes a new connection its user's.
+    """Authenticate a new connection.
 
     Returns:
-        False if the server knows no logins: requests have to be signed then.
+        False if the server does not support login. Each request must then be signed.
 
     Raises:
-        NotAdmittedError: The server knows no such user, or the secret is wrong.
-        ConnectFailedError: It has no room.
-        ConnectionLostError, RequestTimeoutError: It does not answer.
+        NotAdmittedError: The user is unknown or the secret is wrong.
+        ConnectFailedError: The server is at capacity.
+        ConnectionLostError, RequestTimeoutError: The server did not respond.
     """
     answer = await link.request(RequestCode.AUTHENTICATE, timeout_s=timeout_s)
     if answer.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
@@ -47,12 +47,14 @@ async def log_in(link: Link, credentials: Credentials, timeout_s: float) -> bool
     if answer.code != ResponseCode.SUCCESS:
         is_refused = answer.code == ResponseCode.NO_PERMISSION
         kind = NotAdmittedError if is_refused else ConnectFailedError
-        raise kind(f"{link.peer} does not take user {credentials.access_key}: {answer.remark}")
+        raise kind(
+            f"{link.peer} rejected the login of user {credentials.access_key}: {answer.remark}"
+        )
     return True
 
 
 def signed(ext_json: bytes, body: Body, credentials: Credentials) -> bytes:
-    """Returns a request's extension fields with its signature."""
+    """Return a request's extension fields with the access key and signature added."""
     fields = _fields.decode(ext_json) if ext_json else {}
     fields[ACCESS_KEY] = credentials.access_key
     whole = body if isinstance(body, (bytes, memoryview)) else b"".join(_pieces(body))

@@ -1,4 +1,4 @@
-"""The asyncio client of the remoting protocol: one shared connection an address."""
+"""Asyncio remoting client with one shared connection per address."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ from dledger.tls.diagnostics import NO_CERTIFICATE_YET, PASSING, HandshakeError
 
 logger = logging.getLogger(__name__)
 
-_CLOSE_TIMEOUT_S = 1.0  # a server that stands still may not keep a client from ending
-# Requests that may wait for messages. They take no places, so that others need not wait for them.
+_CLOSE_TIMEOUT_S = 1.0  # so that an unresponsive server cannot block shutdown
+# Long polls do not count towards `inflight_max`, so they never delay other requests.
 LONG_POLLS = frozenset(
     {
         RequestCode.PULL_MESSAGE,
@@ -51,11 +51,11 @@ LONG_POLLS = frozenset(
 
 
 class ClientConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits of a client.
+    """Limits of a remoting client.
 
-    Requests above `inflight_max` on one connection wait for their turn. Long polls are not among
-    these; above `polls_max` they fail. A connection on which a request has timed out is given up
-    if nothing at all was read there for `silence_s`: its peer may know nothing of it any more.
+    Requests beyond `inflight_max` on one connection wait for a free slot. Long polls are counted
+    separately and fail beyond `polls_max`. After a request times out, its connection is aborted if
+    nothing was read for `silence_s`, because the connection may be half-open.
     """
 
     connect_timeout_s: float = 3.0
@@ -84,15 +84,15 @@ class ClientConnection(Link):
         self._inflight = 0
         self._inflight_max = client.config.inflight_max
         self._polls = 0
-        self._asked_reads = -1  # at the first request since something was read,
-        self._asked_at = 0.0  # and when that was
+        self._asked_reads = -1  # value of `_reads` at the first request after the last read
+        self._asked_at = 0.0  # loop time of that request
         self._turns: deque[asyncio.Future[None]] = deque()
 
     def __repr__(self) -> str:
         return f"<ClientConnection {self.address} inflight={self._inflight}>"
 
     async def exchange(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
-        """Sends a request when its turn has come, and waits for the response."""
+        """Wait for a free slot, send a request and return its response."""
         reads = self._reads
         try:
             if code in LONG_POLLS:
@@ -105,7 +105,9 @@ class ClientConnection(Link):
 
     async def _poll(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
         if self._polls >= self._client.config.polls_max:
-            raise FlowControlError(f"{self._polls} long polls wait at {self.address}")
+            raise FlowControlError(
+                f"too many long polls in flight to {self.address}: {self._polls}"
+            )
         self._polls += 1
         try:
             return await self.request(code, ext, body, timeout_s)
@@ -132,7 +134,7 @@ class ClientConnection(Link):
 
     @property
     def _silent_s(self) -> float:
-        """For how long nothing was read while something was asked that is answered soon."""
+        """Seconds without a read since a request other than a long poll was sent."""
         return self._loop.time() - self._asked_at if self._asked_reads == self._reads else 0.0
 
     def _leave_silent(self, silent_s: float) -> None:
@@ -141,7 +143,7 @@ class ClientConnection(Link):
 
     @property
     def has_room(self) -> bool:
-        """Whether a request would leave at once."""
+        """Whether a request can be sent without waiting for a slot."""
         return (
             not self._closing
             and self._inflight < self._inflight_max
@@ -150,7 +152,7 @@ class ClientConnection(Link):
         )
 
     def ask(self, code: int, ext: Ext, body: Body, callback: AnswerCallback) -> Asked:
-        """Sends a request without waiting for its turn, so only if there `has_room`."""
+        """Send a request without waiting for a slot. Check `has_capacity` first."""
         asked = super().ask(code, ext, body, callback)
         self._inflight += 1
         return asked
@@ -162,7 +164,7 @@ class ClientConnection(Link):
             self._give_turns()
 
     async def exchange_oneway(self, code: int, ext: Ext, body: Body, timeout_s: float) -> None:
-        """Sends a one-way request when the peer has taken enough of what was sent before."""
+        """Send a one-way request, waiting first if writing is paused."""
         if self._write_paused or self._turns:
             await self._wait_turn(timeout_s)
             self._inflight -= 1
@@ -179,20 +181,20 @@ class ClientConnection(Link):
                 await turn
         except BaseException as exc:
             if turn.done() and not turn.cancelled() and turn.exception() is None:
-                self._inflight -= 1  # it came too late
+                self._inflight -= 1  # the slot was granted too late
                 self._give_turns()
             if isinstance(exc, TimeoutError):
                 raise FlowControlError(
-                    f"{self._inflight} requests to {self.address} are under way; nothing was sent"
+                    f"{self._inflight} requests to {self.address} are in flight; nothing was sent"
                 ) from exc
             raise
 
     async def identify(self, credentials: Credentials, timeout_s: float) -> bool:
-        """Makes it a user's. Arguments, result and errors as `log_in`."""
+        """Authenticate the connection. See `log_in` for the result and errors."""
         return await log_in(self, credentials, timeout_s)
 
     def forked(self) -> None:
-        """Lets go of the socket, in a child; the parent goes on with it."""
+        """Release the socket in a forked child. The parent keeps using it."""
         self._closing = True
         if self._transport is not None:
             descriptor = self._transport.get_extra_info("socket").fileno()
@@ -221,7 +223,7 @@ class ClientConnection(Link):
         except InvariantError:
             raise
         except Exception as exc:
-            logger.exception("server's request failed: code=%d peer=%s", command.code, self.peer)
+            logger.exception("request from server failed: code=%d peer=%s", command.code, self.peer)
             if not command.answered:
                 self.reply_error(command, exc)
 
@@ -234,7 +236,7 @@ class ClientConnection(Link):
 
 
 class SigningConnection(ClientConnection):
-    """To a server that knows no logins: each request carries a signature."""
+    """Connection that signs each request, for servers without login support."""
 
     def __init__(
         self, client: RemotingClient, address: str, limits: LinkLimits, credentials: Credentials
@@ -243,7 +245,7 @@ class SigningConnection(ClientConnection):
         self._credentials = credentials
 
     async def identify(self, credentials: Credentials, timeout_s: float) -> bool:
-        """Signs requests for this user from now on."""
+        """Sign all later requests with these credentials."""
         self._credentials = credentials
         return True
 
@@ -262,15 +264,16 @@ class SigningConnection(ClientConnection):
 
 
 class RemotingClient:
-    """Sends requests to any number of servers.
+    """Client for any number of remoting servers.
 
-    Requests to one address share a connection and are pipelined; those of one turn of the event
-    loop leave in one write. A connection is made when first needed and again after a loss; a
-    failure to connect is reported at once and not retried here. A request that times out leaves
-    the connection open.
+    Requests to one address are pipelined on a shared connection. Requests made in the same loop
+    iteration are coalesced into one write. Connections are opened on demand and reopened after a
+    loss. A failure to connect is raised without a retry. A request timeout alone does not close the
+    connection.
 
     Concurrency:
-        On one event loop. All coroutines are safe to cancel; a request may have been sent.
+        Use on one event loop. All coroutines are safe to cancel, but the request may have been
+        sent.
     """
 
     def __init__(
@@ -283,18 +286,18 @@ class RemotingClient:
         plain_too: bool = False,
         credentials: CredentialsSource | None = None,
     ) -> None:
-        """Connects to nobody yet.
+        """Create a client. Connections are opened on demand.
 
         Args:
-            config: Limits.
-            on_request: Takes what servers ask.
-            on_connection_lost: Is told of each connection that is gone.
-            tls: How to speak TLS; None: in plain text.
-            plain_too: Go on in plain text with servers that are not ready for TLS yet.
-            credentials: Whose the connections are; None: nobody's.
+            config: Limits and timeouts.
+            on_request: Handler for requests sent by servers.
+            on_connection_lost: Called for each connection that closes.
+            tls: TLS settings, or None for plaintext.
+            plain_too: Fall back to plaintext with servers that are not ready for TLS.
+            credentials: Source of the login credentials, or None for anonymous connections.
 
         Raises:
-            ConfigError: A file of `tls` cannot be used.
+            ConfigError: A file named in `tls` cannot be used.
         """
         self.config = config or ClientConfig()
         plain_too = plain_too or (tls is not None and tls.plain_too)
@@ -304,7 +307,7 @@ class RemotingClient:
         self._on_connection_lost = on_connection_lost
         self._connections: dict[str, ClientConnection] = {}
         self._connecting: dict[str, asyncio.Task[ClientConnection]] = {}
-        self._shown: dict[str, Credentials] = {}  # whose each connection is, by address
+        self._shown: dict[str, Credentials] = {}  # credentials in use, by address
         self._closed = False
         self._limits = LinkLimits(
             frame_bytes_max=self.config.frame_bytes_max,
@@ -320,12 +323,12 @@ class RemotingClient:
         return list(self._connections.values())
 
     def ready(self, address: str) -> ClientConnection | None:
-        """Returns the open connection to an address if a request would leave there at once."""
+        """Return the open connection to an address, or None if a request would have to wait."""
         connection = self._connections.get(address)
         return connection if connection is not None and connection.has_room else None
 
     def flush(self) -> None:
-        """Writes what has been accepted now, not at the end of the loop's turn."""
+        """Write buffered requests now instead of at the end of the loop iteration."""
         for connection in self._connections.values():
             connection.flush()
 
@@ -337,22 +340,22 @@ class RemotingClient:
         body: Body = b"",
         timeout_s: float | None = None,
     ) -> Command:
-        """Sends a request and returns its response, whatever its code.
+        """Send a request and return its response, regardless of the response code.
 
         Args:
             address: `host:port`.
             code: A `RequestCode`.
-            ext: Extension fields or a header record.
-            body: One buffer or several; kept, not copied, until written.
-            timeout_s: For all of it, connecting included; the configured one if `None`.
+            ext: Extension fields or a typed header.
+            body: One or more buffers. They are referenced, not copied, until written.
+            timeout_s: Total timeout, including connecting. Defaults to `request_timeout_s`.
 
         Raises:
-            ConnectFailedError: No connection, or it broke before the request was written.
-            FlowControlError: The turn of this request did not come in time. Nothing was sent.
-            ConnectionLostError: The connection broke afterwards. Indefinite.
-            RequestTimeoutError: No answer in time. Indefinite.
+            ConnectFailedError: Connecting failed, or the connection closed before the write.
+            FlowControlError: No slot became free in time. Nothing was sent.
+            ConnectionLostError: The connection closed after the write. The outcome is unknown.
+            RequestTimeoutError: No response arrived in time. The outcome is unknown.
             LocalProtocolError: The request exceeds 16 MiB or cannot be encoded.
-            ClientClosedError: `close` has been called.
+            ClientClosedError: The client is closed.
         """
         timeout_s = self.config.request_timeout_s if timeout_s is None else timeout_s
         connection = self._connections.get(address)
@@ -363,13 +366,13 @@ class RemotingClient:
         return await connection.exchange(code, ext, body, timeout_s)
 
     async def send_oneway(self, address: str, code: int, ext: Ext = None, body: Body = b"") -> None:
-        """Sends a request that gets no answer. On return it has been accepted, not written.
+        """Send a one-way request. On return it is buffered, but may not be written yet.
 
         Raises:
-            ConnectFailedError: No connection.
-            FlowControlError: The peer does not read. Nothing was sent.
+            ConnectFailedError: Connecting failed.
+            FlowControlError: The peer is not reading. Nothing was sent.
             LocalProtocolError: The request exceeds 16 MiB or cannot be encoded.
-            ClientClosedError: `close` has been called.
+            ClientClosedError: The client is closed.
         """
         connection = self._connections.get(address)
         if connection is None or connection.is_closing:
@@ -377,11 +380,11 @@ class RemotingClient:
         await connection.exchange_oneway(code, ext, body, self.config.request_timeout_s)
 
     async def connect(self, address: str, timeout_s: float | None = None) -> ClientConnection:
-        """Returns the open connection to an address, making it if need be.
+        """Return the connection to an address, opening it if necessary.
 
         Raises:
-            ConnectFailedError: It cannot be made in time.
-            ClientClosedError: `close` has been called.
+            ConnectFailedError: Connecting failed or timed out.
+            ClientClosedError: The client is closed.
         """
         if self._closed:
             raise ClientClosedError("the remoting client is closed")
@@ -394,7 +397,7 @@ class RemotingClient:
             self._connecting[address] = task
             task.add_done_callback(lambda done: self._connected(address, done))
         try:
-            # Shielded: others may wait for the same connection when this caller gives up.
+            # Shielded, because other callers may be waiting for the same connection.
             async with asyncio.timeout(timeout_s):
                 return await shielded(task)
         except TimeoutError as exc:
@@ -406,16 +409,16 @@ class RemotingClient:
             raise
 
     async def renew_logins(self) -> None:
-        """Shows on all open connections who we are, if a file has another secret by now.
+        """Reload the credentials and, if they changed, log in again on all open connections.
 
-        The old one is refused some time after it was replaced, on open connections, too.
+        Servers reject a replaced secret after a grace period, even on open connections.
         """
         if self._credentials is None:
             return
         try:
             credentials = self._credentials()
         except ConfigError as exc:
-            logger.warning("credentials cannot be read again, the old ones are used: %s", exc)
+            logger.warning("cannot reload the credentials, keeping the old ones: %s", exc)
             return
         for address, connection in list(self._connections.items()):
             held = self._shown[address]
@@ -425,23 +428,23 @@ class RemotingClient:
                 await connection.identify(credentials, self.config.connect_timeout_s)
                 self._shown[address] = credentials
             except NotAdmittedError as exc:
-                logger.warning("the new credentials are refused, the old ones are used: %s", exc)
+                logger.warning("the new credentials were rejected, keeping the old ones: %s", exc)
                 with contextlib.suppress(DLedgerError):
                     await connection.identify(held, self.config.connect_timeout_s)
             except DLedgerError as exc:
                 logger.debug("login not renewed: address=%s error=%s", address, exc)
 
     def give_up(self, address: str, reason: str) -> None:
-        """Ends the connection to an address, if there is one, without waiting for the peer.
+        """Abort the connection to an address, if there is one.
 
-        Requests under way there fail with `ConnectionLostError`.
+        Requests in flight on it fail with `ConnectionLostError`.
         """
         connection = self._connections.get(address)
         if connection is not None:
             connection.abort(reason)
 
     async def close(self) -> None:
-        """Closes all connections. Requests under way fail with `ConnectionLostError`."""
+        """Close all connections. Requests in flight fail with `ConnectionLostError`."""
         self._closed = True
         for task in self._connecting.values():
             task.cancel()
@@ -452,7 +455,7 @@ class RemotingClient:
             await connection.wait_closed()
 
     def forked(self) -> None:
-        """Leaves the connections to the parent, in a child that was forked from it."""
+        """Release all connections in a forked child. The parent keeps using them."""
         self._closed = True
         for connection in self.connections:
             connection.forked()
@@ -461,7 +464,7 @@ class RemotingClient:
         place = split_address(address)
         if place is None:
             raise ConnectFailedError(f"{address!r} is not an address of the form host:port")
-        credentials = None if self._credentials is None else self._credentials()  # may fail
+        credentials = None if self._credentials is None else self._credentials()  # may raise
         connection = await self._open(
             address, *place, lambda: ClientConnection(self, address, self._limits)
         )
@@ -474,16 +477,16 @@ class RemotingClient:
     async def _identify(
         self, connection: ClientConnection, host: str, port: int, credentials: Credentials
     ) -> ClientConnection:
-        """Returns a connection whose requests are known to be a user's."""
+        """Log in, or reconnect with a signing connection if the server has no login."""
         address = connection.address
         try:
             if await connection.identify(credentials, self.config.connect_timeout_s):
                 return connection
         except (ConnectionLostError, RequestTimeoutError) as exc:
-            connection.abort("no login")
+            connection.abort("login failed")
             raise ConnectFailedError(f"cannot log in at {address}: {exc}") from exc
         except BaseException:
-            connection.abort("no login")
+            connection.abort("login failed")
             raise
         connection.close()
         return await self._open(
@@ -503,13 +506,15 @@ class RemotingClient:
             kind = ConnectFailedError if exc.cause in PASSING else NotAdmittedError
             raise kind(f"cannot connect to {address}: it {exc}") from exc
         except OSError as exc:
-            # asyncio's text repeats the address; with several addresses there is no number.
+            # asyncio's message repeats the address. With several addresses, errno is not set.
             reason = os.strerror(exc.errno) if exc.errno and exc.errno > 0 else exc.strerror or exc
             raise ConnectFailedError(f"cannot connect to {address}: {reason}") from exc
         except (ValueError, OverflowError) as exc:
             raise ConnectFailedError(f"cannot connect to {address}: {exc}") from exc
         if connection.is_closing:
-            raise ConnectFailedError(f"cannot connect to {address}: closed at once")
+            raise ConnectFailedError(
+                f"cannot connect to {address}: the peer closed the connection immediately"
+            )
         keep_alive(transport.get_extra_info("socket"), DIALED_SILENT_S)
         return connection
 

@@ -1,9 +1,6 @@
-"""Commands: the requests and responses that frames carry.
+"""Framing and encoding of remoting commands (requests and responses). No I/O.
 
-Both header encodings are read. We always write JSON, in the order of keys of the Java
-implementation, with every extension field as a text.
-
-Frames of the remoting protocol, without I/O.
+Frame layout:
 
     0       4             5             8          8+h
     +-------+-------------+-------------+----------+------+
@@ -12,8 +9,11 @@ Frames of the remoting protocol, without I/O.
     +-------+-------------+-------------+----------+------+
      uint32  uint8         uint24        h          total - 4 - h
 
-`total` counts everything after itself. There is no magic number: what a wrong peer sends first is
-nearly always an impossible length.
+`total` counts the bytes that follow it. There is no magic number, but the first bytes of another
+protocol nearly always decode to an impossible length.
+
+Both JSON and binary headers are decoded. dledger always sends JSON, with keys in the order that the
+Java implementation uses and every extension field as a string.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _HEADER_LENGTH_MAX = 0xFFFFFF
 
 
 class Frame(msgspec.Struct, frozen=True, gc=False):
-    """One frame; `header` and `body` are copies of their own."""
+    """A frame. `header` and `body` do not reference the receive buffer."""
 
     header_type: int
     header: bytes
@@ -57,22 +57,21 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
 
 
 class FrameDecoder:
-    """Cuts a stream of bytes into frames.
+    """Incremental decoder that splits a byte stream into frames.
 
-    Memory is bound by what has been received: a length is compared with the limit before anything
-    is kept for it, and nothing is ever allocated ahead. After an error the stream is lost, and
-    every further `next_frame` raises it again.
+    Memory use is bounded by the bytes received: each declared length is checked against the limit,
+    and nothing is preallocated. An error is permanent: every later `next_frame` raises it again.
 
     Cost:
-        Linear in the bytes received. Small frames are cut straight from the received pieces;
-        pieces of a large frame are joined once, when its last one has come.
+        Linear in the bytes received. Small frames are sliced from the received chunk. The chunks of
+        a large frame are joined once, when the last one arrives.
     """
 
     __slots__ = ("_at", "_data", "_frame_bytes_max", "_held", "_pieces")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self._frame_bytes_max = frame_bytes_max
-        self._data = b""  # contiguous; frames are cut from `_at` on
+        self._data = b""  # contiguous buffer; the next frame starts at `_at`
         self._at = 0
         self._pieces: list[bytes] = []  # received after `_data`
         self._held = 0  # bytes in `_pieces`
@@ -83,7 +82,7 @@ class FrameDecoder:
         return len(self._data) - self._at + self._held
 
     def receive_data(self, data: bytes) -> None:
-        """Takes the next bytes of the stream, of any length. They must not change afterwards."""
+        """Append bytes from the stream. The caller must not modify them afterwards."""
         if self._at == len(self._data) and not self._pieces:
             self._data = data
             self._at = 0
@@ -92,19 +91,18 @@ class FrameDecoder:
             self._held += len(data)
 
     def next_frame(self) -> Frame | None:
-        """Returns the next whole frame, or `None` if more bytes are needed.
-
-        Raises: as `next_frames`.
-        """
+        """Return the next complete frame, or `None`. Raises the same errors as `next_frames`."""
         frames = self.next_frames(1)
         return frames[0] if frames else None
 
     def next_frames(self, count_max: int) -> list[Frame]:
-        """Returns the next whole frames, at most so many; none if more bytes are needed.
+        """Return up to `count_max` complete frames.
 
-        Raises, if no good frame stands before the bad one:
-            FrameTooLargeError: The announced length exceeds the limit.
-            RemoteProtocolError: The lengths disagree or the header type is unknown.
+        An error is raised only after all valid frames before it have been returned.
+
+        Raises:
+            FrameTooLargeError: The declared length exceeds the limit.
+            RemoteProtocolError: The lengths are inconsistent or the header type is unknown.
         """
         frames: list[Frame] = []
         data, at = self._data, self._at
@@ -143,7 +141,7 @@ class FrameDecoder:
         return frames
 
     def _error(self, total: int, word: int) -> RemoteProtocolError:
-        """Returns what is wrong with the beginning of a frame."""
+        """Return the error that describes an invalid frame prefix."""
         if total > self._frame_bytes_max:
             return FrameTooLargeError(total, self._frame_bytes_max)
         if total < 4:
@@ -163,16 +161,16 @@ class FrameDecoder:
 
 
 def encode_frame(header: bytes, body: bytes = b"", *, header_type: int = HEADER_JSON) -> bytes:
-    """Returns a whole frame.
+    """Encode a frame.
 
     Raises:
-        LocalProtocolError: It would exceed 16 MiB.
+        LocalProtocolError: The frame would exceed 16 MiB.
     """
     return b"".join((frame_prefix(len(header), len(body), header_type), header, body))
 
 
 def frame_prefix(header_length: int, body_length: int, header_type: int = HEADER_JSON) -> bytes:
-    """Returns the 8 bytes before the header.
+    """Return the 8 bytes before the header.
 
     Raises:
         LocalProtocolError: The frame would exceed 16 MiB.
@@ -184,16 +182,16 @@ def frame_prefix(header_length: int, body_length: int, header_type: int = HEADER
 
 
 def encode_frames(headers: Iterable[bytes]) -> list[bytes]:
-    """Returns frames without a body that have these JSON headers, short ones."""
+    """Encode one bodiless frame per JSON header. Lengths are not checked."""
     pack = _PREFIX.pack
     return [pack(4 + len(each), len(each)) + each for each in headers]
 
 
 def decode_frames(data: bytes, frame_bytes_max: int = FRAME_BYTES_MAX) -> Iterable[Frame]:
-    """Yields all frames of a buffer that must hold whole frames only.
+    """Yield the frames of a buffer that contains only complete frames.
 
     Raises:
-        RemoteProtocolError: A frame is bad, or bytes are left over.
+        RemoteProtocolError: A frame is malformed, or there are trailing bytes.
     """
     decoder = FrameDecoder(frame_bytes_max)
     decoder.receive_data(data)
@@ -232,7 +230,7 @@ _ONEWAY = int(CommandFlag.ONEWAY)
 _BINARY_HEAD = struct.Struct(">hBhii")
 _I32 = struct.Struct(">i")
 _I16 = struct.Struct(">h")
-# A binary header has 16 bits for the code; the codes of POP need more and arrive cut off.
+# The code in a binary header has 16 bits, so the larger pop codes arrive truncated.
 _WIDE_CODES = MappingProxyType({code & 0xFFFF: code for code in (*range(200050, 200057), 200151)})
 
 _NO_FIELDS = msgspec.Raw(b"{}")
@@ -243,8 +241,8 @@ _TRUE_TEXTS = frozenset({"true", "1", "yes"})
 class Command(msgspec.Struct):
     """A decoded request or response.
 
-    `answered` and `waits` belong to the connection that the command came from, `asker` to whoever
-    checks it. `body` is the frame's own copy.
+    The receiving connection maintains `responded` and `is_parked`. The authorizer sets `principal`.
+    `body` does not reference the receive buffer.
     """
 
     code: int
@@ -254,25 +252,27 @@ class Command(msgspec.Struct):
     language: str = _LANGUAGE_UNKNOWN
     remark: str = ""
     body: bytes = b""
-    raw_ext: msgspec.Raw | None = _NO_FIELDS  # JSON of the extension fields, not looked at yet
+    raw_ext: msgspec.Raw | None = _NO_FIELDS  # JSON of the extension fields, decoded lazily
     ext_cache: dict[str, str] | None = None
     answered: bool = False
-    waits: bool = False  # for something to happen, without a place among the requests under way
-    asker: object = None  # whose it is, where users are asked for
+    waits: bool = False  # long poll that no longer occupies an in-flight slot
+    asker: object = None  # the authenticated user, if access control is on
 
     @property
     def is_response(self) -> bool:
-        """Whether this answers a request of ours."""
+        """Whether this command is a response."""
         return self.flag & _RESPONSE != 0
 
     @property
     def is_oneway(self) -> bool:
-        """Whether the sender expects no answer and must not get one."""
+        """Whether this is a one-way request, which must not get a response."""
         return self.flag & _ONEWAY != 0
 
     @property
     def ext(self) -> dict[str, str]:
-        """The extension fields as texts; numbers in decimal, booleans `true`/`false`, no nulls.
+        """The extension fields as strings.
+
+        Numbers are decimal, booleans are `true` or `false`, and nulls are omitted.
 
         Raises:
             InvalidParameterError: The fields are not a JSON object.
@@ -283,14 +283,13 @@ class Command(msgspec.Struct):
         return ext
 
     def header(self, type_: type[T]) -> T:
-        """Returns the extension fields as a typed header.
+        """Decode the extension fields into a typed header.
 
-        Texts, numbers and booleans are taken for one another, as the clients of other languages
-        need; fields that the type does not know are ignored.
+        Strings, numbers and booleans are coerced as needed, because clients differ in how they
+        encode them. Unknown fields are ignored.
 
         Raises:
-            InvalidParameterError: A field is missing, of the wrong kind or out of range; the text
-                names it.
+            InvalidParameterError: A field is missing, has the wrong type or is out of range.
         """
         raw = self.raw_ext
         if raw is not None:
@@ -298,12 +297,12 @@ class Command(msgspec.Struct):
                 header: T = _header_decoder(type_).decode(raw)
                 return header
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-                pass  # once more, with the texts looked at one by one
+                pass  # fall back to converting each field separately
         return _convert_header(self.ext, type_)
 
 
 class JsonHeader(msgspec.Struct):
-    """What every JSON header has beside its extension fields."""
+    """The fields of a JSON header, without the extension fields."""
 
     code: Int32 = 0
     flag: Int32 = 0
@@ -317,23 +316,23 @@ class _AnyHeader(JsonHeader):
     ext_fields: msgspec.Raw = msgspec.field(name="extFields", default=_NO_FIELDS)
 
 
-# As `_json_header` writes it, with our language and version and no remark.
+# The output of `_json_header` for dledger's language and version and no remark.
 _HOT_HEADER = (
     b'{"code":%%d,"extFields":%%b,"flag":%%d,"language":"%b","opaque":%%d'
     b',"serializeTypeCurrentRPC":"JSON","version":%d}'
 ) % (LANGUAGE.encode(), PROTOCOL_VERSION)
 
 _JSON_HEADER = msgspec.json.Decoder(_AnyHeader, strict=False)
-_PLAIN = (str, int)  # their text needs no rules
+_PLAIN = (str, int)  # types that `str()` formats correctly
 _TEXTS = msgspec.json.Decoder(dict[str, str])
 _FIELDS = msgspec.json.Decoder(dict[str, Any] | None)
 
 
 def decode_command(frame: Frame) -> Command:
-    """Decodes the header of a frame in either encoding.
+    """Decode a frame with a JSON or binary header.
 
     Raises:
-        RemoteProtocolError: The header is not what its type says.
+        RemoteProtocolError: The header is malformed.
     """
     if frame.header_type == HEADER_BINARY:
         return _decode_binary(frame)
@@ -357,7 +356,7 @@ def decode_command(frame: Frame) -> Command:
 
 
 def _language_of(number: object) -> str:
-    """Returns the name of a language that is given by its number, or not at all."""
+    """Return the name for a language code, or OTHER if the code is missing or unknown."""
     is_known = isinstance(number, int) and 0 <= number < len(LANGUAGES)
     return LANGUAGES[number] if is_known else _LANGUAGE_UNKNOWN  # type: ignore[call-overload]
 
@@ -379,11 +378,11 @@ def encode_request(
     language: str = LANGUAGE,
     version: int = PROTOCOL_VERSION,
 ) -> bytes:
-    """Returns the frame of a request.
+    """Encode a request frame.
 
     Args:
-        ext: Extension fields, or a header record; `None` values are left out.
-        oneway: No answer is expected.
+        ext: Extension fields or a typed header. `None` values are omitted.
+        oneway: Whether the request gets no response.
 
     Raises:
         LocalProtocolError: The frame would be too large, or a field cannot be encoded.
@@ -396,7 +395,7 @@ def encode_request(
 def encode_response(
     code: int, opaque: int, ext: Ext = None, remark: str | None = None, body: bytes = b""
 ) -> bytes:
-    """Returns the frame of a response.
+    """Return the frame of a response.
 
     Raises:
         LocalProtocolError: The frame would be too large, or a field cannot be encoded.
@@ -412,17 +411,16 @@ def encode_head(
     body_length: int,
     remark: str | None = None,
 ) -> bytes:
-    """Returns all of a frame before its body, for senders that keep the body where it lies.
+    """Encode a frame's prefix and header, so that the body can be sent without copying.
 
     Args:
-        ext_json: Extension fields from `encode_ext`, or written by hand: a JSON object whose
-            values are texts. Empty for none.
-        body_length: Bytes that will follow.
+        ext_json: JSON object with string values, as from `encode_ext`. Empty for no fields.
+        body_length: Size of the body that will follow.
 
     Raises:
         LocalProtocolError: The frame would be too large.
     """
-    if ext_json and not remark:  # what the broker answers tens of thousands of times a second
+    if ext_json and not remark:  # fast path for successful responses
         header = _HOT_HEADER % (code, ext_json, flag, opaque)
     else:
         header = _json_header(code, opaque, flag, ext_json, remark)
@@ -430,7 +428,7 @@ def encode_head(
 
 
 def encode_ext(ext: Ext) -> bytes:
-    """Returns extension fields as a JSON object of texts; empty bytes for no fields.
+    """Encode extension fields as a JSON object of strings, or as `b""` if there are none.
 
     Raises:
         LocalProtocolError: A name or value cannot be encoded.
@@ -462,7 +460,7 @@ def encode_binary(
     language: str = LANGUAGE,
     version: int = PROTOCOL_VERSION,
 ) -> bytes:
-    """Returns a frame with a binary header, as some clients send it. We never do ourselves."""
+    """Encode a frame with a binary header. Some clients send these; dledger does not."""
     pieces = [
         _BINARY_HEAD.pack(
             ((code & 0xFFFF) ^ 0x8000) - 0x8000, LANGUAGES.index(language), version, opaque, flag
@@ -515,7 +513,7 @@ def _decode_ext(raw: msgspec.Raw | None) -> dict[str, str]:
     if raw is None:
         return {}
     try:
-        return _TEXTS.decode(raw)  # as nearly all clients send them
+        return _TEXTS.decode(raw)  # nearly all clients send only strings
     except (msgspec.DecodeError, UnicodeDecodeError):
         pass
     try:
@@ -556,10 +554,10 @@ def _decode_binary(frame: Frame) -> Command:
         while at < stop:
             key, at = _sized_text(data, at, _I16)
             value, at = _sized_text(data, at, _I32)
-            if value:  # what the original reads as null
+            if value:  # RocketMQ reads an empty value as null
                 ext[key] = value
         if at != stop:
-            raise ValueError("the last extension field is torn")
+            raise ValueError("the last extension field is truncated")
     except (struct.error, ValueError) as exc:
         raise RemoteProtocolError(f"binary header is damaged: {exc}") from exc
     if not flag & _RESPONSE:
@@ -578,12 +576,12 @@ def _decode_binary(frame: Frame) -> Command:
 
 
 def _sized_text(data: bytes, at: int, length_struct: struct.Struct) -> tuple[str, int]:
-    """Returns a length-prefixed text and where it ends; `ValueError` if it does not fit."""
+    """Return a length-prefixed string and its end position. Raise `ValueError` if truncated."""
     (length,) = length_struct.unpack_from(data, at)
     start = at + length_struct.size
     stop = start + length
     if length < 0 or stop > len(data):
-        raise ValueError(f"a text of {length} bytes at byte {at}")
+        raise ValueError(f"invalid string length {length} at byte {at}")
     return data[start:stop].decode(errors="replace"), stop
 
 
@@ -593,7 +591,7 @@ def _header_decoder(type_: type[T]) -> msgspec.json.Decoder[T]:
 
 
 def _convert_header(ext: Mapping[str, str], type_: type[T]) -> T:
-    """Converts texts one by one: slower, but takes all that other clients write."""
+    """Convert each field separately. Slower, but accepts the spellings of all clients."""
     values: dict[str, object] = {}
     for name, kind in _field_kinds(type_):
         text = ext.get(name)
@@ -623,7 +621,7 @@ def _field_kinds(type_: type[msgspec.Struct]) -> tuple[tuple[str, type], ...]:
 
 
 def _kind(annotation: Any) -> type:
-    """Returns the plain type inside `Annotated` and `| None`."""
+    """Return the plain type inside `Annotated` and `| None`."""
     while not isinstance(annotation, type):
         annotation = typing.get_args(annotation)[0]
     return annotation

@@ -1,13 +1,18 @@
-"""One end of a connection, the same for servers and clients.
+"""Remoting connection logic shared by servers and clients.
 
-A link cuts what arrives into commands, matches responses to its own requests, hands the rest to
-its owner, and gathers all that is sent during one turn of the event loop into one write.
+A `Link` decodes incoming commands, matches responses to its own requests and passes incoming
+requests to its subclass. It coalesces all writes of one loop iteration.
 
-Limits of a link, each a field of `LinkLimits`: the length of a frame; the bytes waiting to be
-written above which nothing more is read; the bytes waiting to be written beyond which nothing is
-sent that was not asked for, and a peer that takes none of them is given up; the requests that wait
-for an answer. Answers are bounded by the requests taken: they wait here, by reference, until the
-peer has room for them.
+`LinkLimits` bounds the resources of a link:
+
+* `frame_bytes_max`: the size of a frame.
+* `write_high_water_bytes`: buffered output above which a server stops reading.
+* `write_bytes_max`: buffered output above which only responses are sent. A peer that then reads
+  nothing for `write_stall_s` is disconnected.
+* `waiters_max`: outgoing requests in flight.
+
+Responses are bounded by the number of accepted requests. They are buffered by reference until the
+peer reads them.
 """
 
 from __future__ import annotations
@@ -52,16 +57,16 @@ Body = Buffer | Sequence[Buffer]
 
 _RESPONSE = int(CommandFlag.RESPONSE)
 _ONEWAY = int(CommandFlag.ONEWAY)
-_FRAMES_AT_ONCE = 128  # cut from the stream before the first of them is looked at
-# Requests, or runs of them, that one connection hands on in a turn of the event loop. Replicas hear
-# nothing of each other meanwhile, and on a busy machine a thousand take longer than an election.
+_FRAMES_AT_ONCE = 128  # frames decoded per batch
+# Requests, or fast-path batches, that one connection dispatches per loop iteration. Raft heartbeats
+# wait meanwhile, and on a busy machine a thousand requests exceed the election timeout.
 _STEPS_PER_TURN = 128
-_BEHIND = 2  # reading is paused until the next turn
-_JOIN_BYTES_MAX = 64 * 1024  # up to here copying is cheaper than many small buffers
+_BEHIND = 2  # value of `_read_paused`: paused until the next loop iteration
+_JOIN_BYTES_MAX = 64 * 1024  # up to this size, joining is cheaper than writing many small buffers
 
 
 class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """What one connection may cost."""
+    """Resource limits of one connection."""
 
     frame_bytes_max: int = FRAME_BYTES_MAX
     write_high_water_bytes: int = 1024 * 1024
@@ -71,12 +76,12 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     close_timeout_s: float = 5.0
 
 
-# Gets the response, or the error that ended the request.
+# Called with either the response or the error that ended the request.
 AnswerCallback = Callable[[Command | None, DLedgerError | None], None]
 
 
 class Asked:
-    """A request that calls back when it is over: without the task and the turns of one awaited."""
+    """An in-flight request with a callback. Cheaper than awaiting a future in a task."""
 
     __slots__ = ("_callback", "_link", "_opaque")
 
@@ -86,21 +91,21 @@ class Asked:
         self._callback: AnswerCallback | None = callback
 
     def done(self) -> bool:
-        """Whether it is over."""
+        """Return whether the request has completed or was cancelled."""
         return self._callback is None
 
     def cancel(self) -> None:
-        """Does not call back any more; what the request does, it does."""
+        """Drop the callback. The request may still take effect."""
         self._end()
 
     def set_result(self, response: Command) -> None:
-        """Ends it with the response."""
+        """Complete the request with its response."""
         callback = self._end()
         if callback is not None:
             callback(response, None)
 
     def set_exception(self, error: DLedgerError) -> None:
-        """Ends it with an error."""
+        """Fail the request."""
         callback = self._end()
         if callback is not None:
             callback(None, error)
@@ -113,15 +118,16 @@ class Asked:
 
 
 class Link(asyncio.Protocol):
-    """One end of a connection. Everything happens on its event loop.
+    """One end of a remoting connection. Use only on its event loop.
 
     Cost:
-        With more than 30 attributes, those of subclasses included, CPython reads each of them
-        more slowly: a tenth of what a request costs here.
+        Keep instances at 30 attributes or fewer, including those of subclasses. Beyond that,
+        CPython's attribute access slows down, which adds about 10% to the cost of a request.
     """
 
-    # With TLS 1.3 the peer looks at our certificate when we take the connection for made. Few links
-    # ever have one of their own: attributes are read fast as long as an object has few.
+    # In TLS 1.3 the server checks the client certificate after the client has finished the
+    # handshake, so a rejection can arrive late. A class-level default, to save an instance
+    # attribute.
     _rejection: HandshakeError | None = None
 
     def __init__(self, limits: LinkLimits) -> None:
@@ -131,7 +137,7 @@ class Link(asyncio.Protocol):
         self._limits = limits
         self._loop = asyncio.get_running_loop()
         self._decoder = FrameDecoder(limits.frame_bytes_max)
-        self._frames: deque[Frame] = deque()  # cut from the stream, not handed on yet
+        self._frames: deque[Frame] = deque()  # decoded but not yet dispatched
         self._transport: asyncio.Transport | None = None
         self._closing = False
         self._lost = self._loop.create_future()
@@ -139,20 +145,20 @@ class Link(asyncio.Protocol):
         self._out_bytes = 0
         self._high_water_bytes = limits.write_high_water_bytes
         self._write_paused = False
-        self._stall: asyncio.TimerHandle | None = None  # looks whether the peer reads at all
+        self._stall: asyncio.TimerHandle | None = None  # detects a peer that stopped reading
         self._read_paused: int = False
         self._read_stopped = False
-        self._takes_runs = False  # whether `_take_run` is worth calling
-        self._reads = 0  # grows whenever the peer is heard of
+        self._takes_runs = False  # whether to call `_try_fast_path`
+        self._reads = 0  # incremented on any activity of the peer
         self._opaque = 0
         self._waiters: dict[int, asyncio.Future[Command] | Asked] = {}
-        self._unflushed: set[int] = set()  # requests that certainly have not been sent yet
+        self._unflushed: set[int] = set()  # requests that have definitely not been written
 
-    # --- what the owner may ask and do ---
+    # --- public interface ---
 
     @property
     def is_closing(self) -> bool:
-        """Whether nothing can be sent any more."""
+        """Whether the connection is closing or closed."""
         return self._closing
 
     @property
@@ -162,7 +168,7 @@ class Link(asyncio.Protocol):
 
     @property
     def write_buffered_bytes(self) -> int:
-        """Bytes accepted for sending that the operating system has not taken yet."""
+        """Bytes buffered for sending and not yet passed to the kernel."""
         if self._transport is None:
             return 0
         return self._out_bytes + self._transport.get_write_buffer_size()
@@ -175,14 +181,14 @@ class Link(asyncio.Protocol):
         remark: str | None = None,
         body: Body = b"",
     ) -> None:
-        """Answers a request; does nothing for a one-way one or on a closed connection.
+        """Respond to a request. Do nothing if it is one-way or the connection is closed.
 
         Args:
-            command: A request from this connection that has not been answered yet.
+            command: A request from this connection that has no response yet.
             code: A `ResponseCode`.
-            ext: Extension fields or a header record.
-            remark: Text for people, where the code is not success.
-            body: One buffer or several; they are kept, not copied, until written.
+            ext: Extension fields or a typed header.
+            remark: Human-readable error message.
+            body: One or more buffers. They are referenced, not copied, until written.
         """
         if code != ResponseCode.SUCCESS and self._is_misread(command, code, ext):
             if not (command.answered or command.flag & _ONEWAY):
@@ -192,7 +198,7 @@ class Link(asyncio.Protocol):
         try:
             self.reply_raw(command, code, encode_ext(ext), body, remark)
         except LocalProtocolError as exc:
-            logger.error("answer to request %d cannot be encoded: %s", command.code, exc)
+            logger.error("cannot encode the response to request %d: %s", command.code, exc)
             self.reply_raw(command, ResponseCode.SYSTEM_ERROR, b"", b"", str(exc))
 
     def reply_raw(
@@ -203,18 +209,20 @@ class Link(asyncio.Protocol):
         body: Body = b"",
         remark: str | None = None,
     ) -> None:
-        """Answers a request with extension fields that are JSON already, for the hot path.
+        """Respond to a request with pre-encoded extension fields.
 
         Args:
-            ext_json: A JSON object whose values are texts; empty for no fields.
+            ext_json: JSON object with string values. Empty for no fields.
 
         Raises:
-            LocalProtocolError: The answer exceeds 16 MiB.
+            LocalProtocolError: The response exceeds 16 MiB.
         """
         if command.flag & _ONEWAY:
             return
         if command.answered:
-            logger.error("request answered twice: code=%d peer=%s", command.code, self.peer)
+            logger.error(
+                "duplicate response to a request: code=%d peer=%s", command.code, self.peer
+            )
             return
         if not self._closing:
             self._send(code, command.opaque, _RESPONSE, ext_json, body, remark)
@@ -224,12 +232,12 @@ class Link(asyncio.Protocol):
     def reply_error(
         self, command: Command, error: BaseException, ext: dict[str, object] | None = None
     ) -> None:
-        """Answers with an error's code and text, and whether the request may have taken effect."""
+        """Respond with an error's code, message and outcome (rejected or unknown)."""
         code, fields, remark = error_answer(error)
         self.reply(command, code, {**fields, **ext} if ext else fields, remark)
 
     def send_oneway(self, code: int, ext: Ext = None, body: Body = b"") -> None:
-        """Sends a request that gets no answer; does nothing on a closed or a full connection.
+        """Send a one-way request. Drop it if the connection is closed or its buffer is full.
 
         Raises:
             LocalProtocolError: The request exceeds 16 MiB or cannot be encoded.
@@ -240,18 +248,19 @@ class Link(asyncio.Protocol):
     async def request(
         self, code: int, ext: Ext = None, body: Body = b"", timeout_s: float = 3.0
     ) -> Command:
-        """Sends a request and waits for its response, whatever its code.
+        """Send a request and return its response, regardless of the response code.
 
         Raises:
-            ConnectFailedError: The connection was closed before the request was written.
-            ConnectionLostError: It was lost afterwards.
-            RequestTimeoutError: No answer in time. The connection stays; a late answer is dropped.
-            FlowControlError: Too many requests wait for answers, or the peer does not read.
-                Nothing was sent.
+            ConnectFailedError: The connection closed before the request was written.
+            ConnectionLostError: The connection closed after the request was written.
+            RequestTimeoutError: No response arrived in time. The connection stays open, and a late
+                response is discarded.
+            FlowControlError: Too many requests are in flight, or the send buffer is full. Nothing
+                was sent.
             LocalProtocolError: The request exceeds 16 MiB or cannot be encoded.
 
         Concurrency:
-            Safe to cancel; the request may have been sent.
+            Safe to cancel, but the request may have been sent.
         """
         opaque = self._begin()
         waiter: asyncio.Future[Command] = self._loop.create_future()
@@ -267,12 +276,10 @@ class Link(asyncio.Protocol):
             self._forget(opaque)
 
     def ask(self, code: int, ext: Ext, body: Body, callback: AnswerCallback) -> Asked:
-        """Sends a request and calls back, in the same turn as the response is read.
+        """Send a request, and call `callback` in the loop iteration that reads the response.
 
-        There is no timeout: whoever asks looks after that, and cancels.
-
-        Raises:
-            As `request`, where nothing was sent; then it does not call back.
+        There is no timeout: the caller must cancel the request itself. If the request cannot be
+        sent, this raises the same errors as `request` and never calls the callback.
         """
         opaque = self._begin()
         asked = self._waiters[opaque] = Asked(self, opaque, callback)
@@ -284,33 +291,32 @@ class Link(asyncio.Protocol):
         return asked
 
     def _begin(self) -> int:
-        """Returns the number of a new request, whose waiter is to be noted."""
+        """Check the limits and allocate an opaque (request id). The caller registers the waiter."""
         if self._closing:
             raise self._gone()
         if len(self._waiters) >= self._limits.waiters_max:
-            raise FlowControlError(f"{len(self._waiters)} requests to {self.peer} are under way")
+            raise FlowControlError(f"{len(self._waiters)} requests to {self.peer} are in flight")
         if self._is_full:
-            raise FlowControlError(f"{self.peer} does not read what was sent before")
+            raise FlowControlError(f"send buffer to {self.peer} is full: the peer is not reading")
         opaque = self._next_opaque()
         self._unflushed.add(opaque)
         return opaque
 
     def _forget(self, opaque: int) -> None:
-        """Takes note that nobody waits for a request any more."""
+        """Stop tracking a request."""
         self._waiters.pop(opaque, None)
         self._unflushed.discard(opaque)
 
     def _ask_over(self, opaque: int) -> None:
-        """Is told that a request made by `ask` is over."""
+        """Handle the completion of a `PendingRequest`."""
         self._forget(opaque)
 
     def close(self, reason: str = "") -> None:
-        """Writes what has been accepted and closes.
+        """Flush buffered output and close gracefully.
 
-        First only our direction ends; what the peer still sends is thrown away until it has closed
-        its own. Closing at once would make the system answer unread bytes with a reset, and that
-        takes from the peer what it has not read yet. A peer that does not follow is cut off after
-        `close_timeout_s`.
+        The connection is half-closed first, and input is discarded until the peer closes too.
+        Closing with unread input would send a TCP reset, which discards data that the peer has not
+        read yet. The connection is aborted if the peer does not close within `close_timeout_s`.
         """
         transport = self._transport
         if self._closing or transport is None:
@@ -329,54 +335,51 @@ class Link(asyncio.Protocol):
         self._lost.add_done_callback(lambda _lost: timer.cancel())
 
     def abort(self, reason: str) -> None:
-        """Closes at once: for a peer that does not answer. What waits for it fails now.
-
-        What the peer has not got yet is not sent any more.
-        """
+        """Reset the connection, discard unsent data and fail all requests in flight."""
         if self._transport is not None and not self._lost.done():
-            logger.info("connection given up: %s peer=%s", reason, self.peer)
+            logger.info("connection aborted: %s peer=%s", reason, self.peer)
             self._closing = True
             reset(self._transport)
 
     async def wait_closed(self) -> None:
-        """Waits until the connection is gone."""
+        """Wait until the connection is closed."""
         await asyncio.shield(self._lost)
 
-    # --- what subclasses add ---
+    # --- hooks for subclasses ---
 
     def _on_request(self, command: Command) -> None:
-        """Takes a request of the peer."""
+        """Handle a request from the peer."""
         raise NotImplementedError
 
     def _take_run(self, frames: deque[Frame]) -> bool:
-        """Takes requests from the front that need not become commands; whether it took any."""
+        """Consume leading frames that have a fast path. Return whether any were consumed."""
         return False
 
     def _on_lost(self) -> None:
-        """Is told once that the connection is gone."""
+        """Handle the loss of the connection. Called once."""
 
     def _is_misread(self, command: Command, code: int, ext: Ext) -> bool:
-        """Whether the peer would take an answer for something else, and is better off with none."""
+        """Return whether to suppress a response because the peer would misinterpret it."""
         return False
 
     def _finished(self, command: Command) -> None:
-        """Is told that a request of the peer needs nothing more."""
+        """Release the resources of an incoming request that has completed."""
 
     def _may_read(self) -> bool:
-        """Whether more can be taken from the peer now.
+        """Return whether more input can be accepted now.
 
-        A client always reads: if both ends stopped reading until the other one reads, neither
-        would ever go on. The server is the one that stops.
+        Only servers apply backpressure. If both ends stopped reading until the other one read, they
+        would deadlock.
         """
         return True
 
     def _on_writable(self) -> None:
-        """Is told that the write buffer has drained."""
+        """Handle the draining of the write buffer."""
 
     # --- asyncio.Protocol ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Takes the transport."""
+        """Store the transport and the peer's address."""
         self._transport = transport  # type: ignore[assignment]
         peer: Any = transport.get_extra_info("peername")
         if isinstance(peer, (tuple, list)) and len(peer) >= 2:
@@ -386,7 +389,7 @@ class Link(asyncio.Protocol):
         )
 
     def data_received(self, data: bytes) -> None:
-        """Takes bytes from the peer."""
+        """Decode and dispatch received bytes."""
         self._reads += 1
         if self._closing:
             return
@@ -394,12 +397,12 @@ class Link(asyncio.Protocol):
         self._pump()
 
     def pause_writing(self) -> None:
-        """Notes that the peer does not take what we write."""
+        """Apply backpressure because the transport's write buffer is full."""
         self._write_paused = True
         self._update_reading()
 
     def resume_writing(self) -> None:
-        """Notes that the peer has taken most of what we wrote."""
+        """Resume output because the transport's write buffer has drained."""
         self._write_paused = False
         self._reads += 1
         if self._stall is not None:
@@ -410,7 +413,7 @@ class Link(asyncio.Protocol):
         self._on_writable()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fails all who wait for an answer that has not come."""
+        """Dispatch deferred frames, then fail all requests still in flight."""
         while self._read_paused == _BEHIND:
             self._catch_up()
         self._closing = True
@@ -438,7 +441,7 @@ class Link(asyncio.Protocol):
         self._on_lost()
 
     def _gone(self) -> ConnectFailedError:
-        """Returns why nothing can be sent any more."""
+        """Return the error for a send on a closed connection."""
         if self._rejection is not None:
             return NotAdmittedError(f"cannot connect to {self.peer}: it {self._rejection}")
         return ConnectFailedError(f"the connection to {self.peer} is closed")
@@ -446,11 +449,11 @@ class Link(asyncio.Protocol):
     # --- reading ---
 
     def _pump(self) -> None:
-        """Hands on whole frames, as long as more requests can be taken, and as one turn allows."""
+        """Dispatch complete frames until backpressure or the per-iteration limit applies."""
         decoder, frames = self._decoder, self._frames
         steps = _STEPS_PER_TURN
         if self._read_paused == _BEHIND:
-            return  # it goes on by itself
+            return  # `_catch_up` is already scheduled
         try:
             while self._may_read() and not self._closing and not self._read_stopped:
                 if not frames:
@@ -476,7 +479,7 @@ class Link(asyncio.Protocol):
         self._update_reading()
 
     def _fall_behind(self) -> None:
-        """Goes on in the next turn, and reads nothing more until then."""
+        """Pause reading and continue dispatching in the next loop iteration."""
         if not self._read_paused and self._transport is not None:
             self._transport.pause_reading()
         self._read_paused = _BEHIND
@@ -504,11 +507,11 @@ class Link(asyncio.Protocol):
             transport.pause_reading()
         else:
             transport.resume_reading()
-            # Frames that had come before the pause wait in the decoder; nothing else wakes them.
+            # Frames received before the pause are still buffered, and no event would dispatch them.
             self._loop.call_soon(self._pump)
 
     def _stop_reading(self) -> None:
-        """Takes no more requests, for good; answers still go out."""
+        """Stop accepting requests permanently. Responses are still sent."""
         if self._read_stopped or self._closing or self._transport is None:
             return
         self._read_stopped = True
@@ -536,7 +539,7 @@ class Link(asyncio.Protocol):
         self._write(head, pieces, len(head) + size)
 
     def _write(self, head: Buffer, pieces: Sequence[Buffer], size: int) -> None:
-        """Adds whole frames, of so many bytes in all, to what leaves at the end of the turn."""
+        """Buffer complete frames, `size` bytes in total, until the end of the loop iteration."""
         out = self._out
         if not out:
             self._loop.call_soon(self.flush)
@@ -544,10 +547,10 @@ class Link(asyncio.Protocol):
         out.extend(pieces)
         self._out_bytes += size
         if self._out_bytes >= self._high_water_bytes:
-            self.flush()  # a sender that never lets the loop run must still meet back-pressure
+            self.flush()  # backpressure must also reach a sender that never yields to the loop
 
     def flush(self) -> None:
-        """Gives everything gathered to the transport in one call, if the peer has room."""
+        """Write all buffered output in one call, unless writing is paused."""
         out = self._out
         transport = self._transport
         if not out or transport is None or self._closing:
@@ -569,7 +572,7 @@ class Link(asyncio.Protocol):
             self._update_reading()
 
     def _flush_held(self, transport: asyncio.Transport, *, everything: bool = False) -> None:
-        """Gives the transport what has waited for the peer, piece by piece while it has room."""
+        """Write backlogged output in chunks until the transport pauses writing."""
         while self._out and (everything or not self._write_paused):
             out = self._out
             size = count = 0
@@ -585,7 +588,7 @@ class Link(asyncio.Protocol):
 
     @property
     def _is_full(self) -> bool:
-        """Whether so much waits for the peer that nothing is added that it did not ask for."""
+        """Whether the send buffer is so full that only responses may be added."""
         return self._out_bytes >= max(self._high_water_bytes, self._limits.write_bytes_max)
 
     def _watch_stall(self, transport: asyncio.Transport) -> None:
@@ -595,7 +598,7 @@ class Link(asyncio.Protocol):
             self._stall = self._loop.call_later(stall_s, self._look_stalled, transport, waiting)
 
     def _look_stalled(self, transport: asyncio.Transport, waiting_before: int) -> None:
-        """Gives up a peer that has taken nothing since; reading slowly is no fault."""
+        """Abort the connection if the peer read nothing since the last check. Slow is allowed."""
         self._stall = None
         if self._closing:
             return
@@ -614,7 +617,7 @@ class Link(asyncio.Protocol):
 
     def _next_opaque(self) -> int:
         opaque = self._opaque
-        while opaque in self._waiters:  # only after four thousand million requests
+        while opaque in self._waiters:  # possible only after the 32-bit counter wraps
             opaque = _following(opaque)
         self._opaque = _following(opaque)
         return opaque
@@ -623,7 +626,7 @@ class Link(asyncio.Protocol):
         if not waiter.done():
             waiter.set_exception(
                 RequestTimeoutError(
-                    f"no answer from {self.peer} to request {code} within {timeout_s:g} s"
+                    f"no response from {self.peer} to request {code} within {timeout_s:g} s"
                 )
             )
 
@@ -633,5 +636,5 @@ class Link(asyncio.Protocol):
 
 
 def _following(opaque: int) -> int:
-    """Returns the next request number; the wire has 32 bits with a sign."""
+    """Return the next opaque, wrapping around as a signed 32-bit integer."""
     return -(2**31) if opaque == 2**31 - 1 else opaque + 1

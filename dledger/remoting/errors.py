@@ -1,4 +1,7 @@
-"""How errors travel: as a response code, a text, and whether the request may have taken effect."""
+"""Conversion between exceptions and error responses.
+
+An error response carries a code, a remark, and whether the request may have taken effect.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from dledger.remoting.commands import Command
 
 
 def error_answer(error: BaseException) -> tuple[int, dict[str, object], str]:
-    """Returns response code, extension fields and remark for an error."""
+    """Return the response code, extension fields and remark for an exception."""
     if isinstance(error, DLedgerError):
         code = error.code if isinstance(error, BrokerResponseError) else error.response_code
         outcome = OUTCOME_REFUSED if error.definite else OUTCOME_UNKNOWN
@@ -17,10 +20,10 @@ def error_answer(error: BaseException) -> tuple[int, dict[str, object], str]:
 
 
 def response_error(response: Command, address: str = "") -> BrokerResponseError:
-    """Returns the error that a response other than success stands for.
+    """Return the exception for an error response.
 
-    A server that does not speak our extension fields refuses before any effect, except with
-    SYSTEM_ERROR, which may also mean that replication was not confirmed in time.
+    If the response has no outcome field, the request is assumed to have had no effect. The
+    exception is SYSTEM_ERROR, which can also mean that replication timed out.
     """
     try:
         outcome = response.ext.get(EXT_OUTCOME)

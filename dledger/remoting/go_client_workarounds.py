@@ -1,9 +1,13 @@
-"""Answers that a client takes for something else, so that it is better off with none. Pure.
+"""Suppression of error responses that RocketMQ's Go client misinterprets. No I/O.
 
-RocketMQ's Go client (2.1.2) does not look at the code of every answer. A refused "send back" is
-done for it: the message that its program could not process never comes again. An error in place of
-a group's members is an empty list: it gives all its queues back, and stands still until it looks
-again, 20 s later. Without an answer it waits for three seconds, keeps what it has, and tries again.
+The Go client (2.1.2) ignores the response code of two requests:
+
+* It treats a rejected CONSUMER_SEND_MESSAGE_BACK as a success, so the failed message is never
+  redelivered.
+* It treats a failed GET_CONSUMER_LIST_BY_GROUP as an empty member list, releases all its queues and
+  idles until its next rebalance, 20 s later.
+
+If it gets no response, it times out after 3 s, keeps its state and retries.
 """
 
 from __future__ import annotations
@@ -18,19 +22,14 @@ _GO: Final = "GO"
 _REQUESTS: Final = frozenset(
     {RequestCode.CONSUMER_SEND_MESSAGE_BACK, RequestCode.GET_CONSUMER_LIST_BY_GROUP}
 )
-# What may be another answer soon. Any other refusal stays what it is: nobody gains by asking again.
+# Transient errors. Other errors are sent as usual, since a retry would fail the same way.
 _FOR_NOW: Final = frozenset(
     {ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.SYSTEM_BUSY, ResponseCode.FLOW_CONTROL}
 )
 
 
 def is_misread(command: Command, code: int, ext: object) -> bool:
-    """Returns whether a request's client should rather get no answer than this one.
-
-    Args:
-        command: The request.
-        code, ext: Of the answer.
-    """
+    """Return whether to suppress the response with this `code` and `ext` to `command`."""
     if command.language != _GO or command.code not in _REQUESTS:
         return False
     is_unknown = isinstance(ext, Mapping) and ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN

@@ -1,8 +1,8 @@
-"""Typed headers: the extension fields of each request and response.
+"""Typed headers: the extension fields of requests and responses.
 
-Attribute names follow our glossary, `field(name=…)` gives the name on the wire. Numbers are
-bounded by the width that other implementations give them, so that nothing wider reaches the store.
-Fields that are not declared are ignored; fields with a default may be absent.
+`field(name=…)` gives an attribute's name on the wire. Integers are limited to the width used by
+other implementations, so that wider values never reach the store. Undeclared fields are ignored,
+and fields with a default are optional.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Int32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 
 
-# --- sending (10, 310, 320) ---------------------------------------------------------------------
+# --- sending ---
 
 
 class SendMessageHeader(Struct, kw_only=True):
@@ -44,7 +44,7 @@ class SendMessageHeader(Struct, kw_only=True):
 
 
 class SendMessageHeaderV2(Struct, kw_only=True):
-    """SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE: the same with one-letter names."""
+    """SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE: `SendMessageHeader` with one-letter names."""
 
     producer_group: str = field(name="a")
     topic: str = field(name="b")
@@ -65,7 +65,7 @@ class SendMessageHeaderV2(Struct, kw_only=True):
 
 
 class ReplyMessageHeader(Struct, kw_only=True):
-    """PUSH_REPLY_MESSAGE_TO_CLIENT: the answer to a request, from a broker to who asked."""
+    """PUSH_REPLY_MESSAGE_TO_CLIENT: a broker delivers a reply message to the requester."""
 
     producer_group: str = field(name="producerGroup", default="")
     topic: str
@@ -80,7 +80,7 @@ class ReplyMessageHeader(Struct, kw_only=True):
 
 
 class ConsumerSendBackHeader(Struct, kw_only=True):
-    """CONSUMER_SEND_MESSAGE_BACK: deliver a message again later."""
+    """CONSUMER_SEND_MESSAGE_BACK: schedule a message for redelivery."""
 
     physical_offset: Int64 = field(name="offset")
     group: str
@@ -89,13 +89,13 @@ class ConsumerSendBackHeader(Struct, kw_only=True):
     origin_topic: str = field(name="originTopic", default="")
     unit_mode: bool = field(name="unitMode", default=False)
     max_reconsume_times: Int32 | None = field(name="maxReconsumeTimes", default=None)
-    # Ours: why it failed, and a delay that is not a level.
+    # dledger extensions: the failure reason, and an exact delay instead of a delay level.
     reason: str = field(name="dlReason", default="")
     delay_ms: Int64 | None = field(name="dlDelayMs", default=None)
 
 
 class RecallMessageHeader(Struct, kw_only=True):
-    """RECALL_MESSAGE: take a delayed message back before it is delivered."""
+    """RECALL_MESSAGE: cancel a delayed message before its delivery."""
 
     producer_group: str = field(name="producerGroup", default="")
     topic: str
@@ -103,7 +103,7 @@ class RecallMessageHeader(Struct, kw_only=True):
 
 
 class EndTransactionHeader(Struct, kw_only=True):
-    """END_TRANSACTION: commit (8), roll back (12) or not known (0)."""
+    """END_TRANSACTION. `commit_or_rollback` is 8 (commit), 12 (rollback) or 0 (unknown)."""
 
     producer_group: str = field(name="producerGroup")
     queue_offset: Int64 = field(name="tranStateTableOffset")
@@ -115,7 +115,7 @@ class EndTransactionHeader(Struct, kw_only=True):
     topic: str = ""
 
 
-# --- pulling (11, 361) --------------------------------------------------------------------------
+# --- pulling ---
 
 
 class PullMessageHeader(Struct, kw_only=True):
@@ -136,7 +136,7 @@ class PullMessageHeader(Struct, kw_only=True):
 
 
 class PullMessageResponse(Struct, kw_only=True):
-    """The four offsets that every answer to a pull carries, found or not."""
+    """Fields of every pull response, whether or not it contains messages."""
 
     suggest_which_broker_id: Int64 = field(name="suggestWhichBrokerId", default=0)
     next_begin_offset: Int64 = field(name="nextBeginOffset")
@@ -144,7 +144,7 @@ class PullMessageResponse(Struct, kw_only=True):
     offset_max: Int64 = field(name="maxOffset")
 
 
-# --- offsets (14, 15, 29, 30, 31, 32) -----------------------------------------------------------
+# --- offsets ---
 
 
 class QueryConsumerOffsetHeader(Struct, kw_only=True):
@@ -183,7 +183,7 @@ class GetMaxOffsetHeader(Struct, kw_only=True):
 
 
 class GetMinOffsetHeader(Struct, kw_only=True):
-    """GET_MIN_OFFSET: the offset of the oldest message held."""
+    """GET_MIN_OFFSET: the offset of the oldest retained message."""
 
     topic: str
     queue_id: Int32 = field(name="queueId")
@@ -197,12 +197,12 @@ class GetEarliestStoreTimeHeader(Struct, kw_only=True):
 
 
 class OffsetResponse(Struct, kw_only=True):
-    """The answer to every question for one offset."""
+    """Response to any request for a single offset."""
 
     offset: Int64
 
 
-# --- queries (12, 33) ---------------------------------------------------------------------------
+# --- message queries ---
 
 
 class QueryMessageHeader(Struct, kw_only=True):
@@ -223,7 +223,7 @@ class ViewMessageHeader(Struct, kw_only=True):
     topic: str = ""
 
 
-# --- clients and groups (34, 35, 38, 40) --------------------------------------------------------
+# --- clients ---
 
 
 class UnregisterClientHeader(Struct, kw_only=True):
@@ -235,9 +235,15 @@ class UnregisterClientHeader(Struct, kw_only=True):
 
 
 class PassToProducerHeader(Struct, kw_only=True):
-    """PASS_TO_PRODUCER: a request `code` for one producer, or for any of a group. The other fields
-    and the body are that request's. `opener`: the user whose transaction it is about. `replier` and
-    `replier_host`: the user who answers, and from where."""
+    """PASS_TO_PRODUCER: relay a request to one producer, or to any member of a producer group.
+
+    The remaining extension fields and the body belong to the relayed request.
+
+    Attributes:
+        code: Code of the relayed request.
+        opener: For a transaction check, the user who opened the transaction.
+        replier, replier_host: For a reply message, the user who sent it and that user's host.
+    """
 
     code: Int32 = field(name="dlCode")
     client_id: str = field(name="dlClientId", default="")
@@ -248,13 +254,13 @@ class PassToProducerHeader(Struct, kw_only=True):
 
 
 class GetConsumerListHeader(Struct, kw_only=True):
-    """GET_CONSUMER_LIST_BY_GROUP. Apache's brokers do not know the topic, and name all members."""
+    """GET_CONSUMER_LIST_BY_GROUP. Apache's brokers ignore `topic` and list all members."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str = ""
 
 
-# --- topics (17, 21, 202, 215, 300, 351) --------------------------------------------------------
+# --- topics ---
 
 
 class CreateTopicHeader(Struct, kw_only=True):
@@ -285,7 +291,7 @@ class GetTopicConfigHeader(Struct, kw_only=True):
 
 
 class GetAllTopicConfigHeader(Struct, kw_only=True):
-    """GET_ALL_TOPIC_CONFIG; the fields page through the table and may be ignored."""
+    """GET_ALL_TOPIC_CONFIG. The fields request pagination, which a broker may ignore."""
 
     topic_sequence: Int32 = field(name="topicSeq", default=0)
     topic_count_max: Int32 = field(name="maxTopicNum", default=0)
@@ -299,13 +305,16 @@ class GetTopicStatsHeader(Struct, kw_only=True):
 
 
 class QueryTopicConsumersHeader(Struct, kw_only=True):
-    """QUERY_TOPIC_CONSUME_BY_WHO; `sharing_only` (ours) leaves out groups that broadcast."""
+    """QUERY_TOPIC_CONSUME_BY_WHO.
+
+    `sharing_only` (dledger extension) excludes broadcasting consumer groups.
+    """
 
     topic: str
     sharing_only: bool = field(name="dlSharingOnly", default=False)
 
 
-# --- groups (201, 203, 204, 207, 208, 352) ------------------------------------------------------
+# --- consumer groups ---
 
 
 class GetGroupConfigHeader(Struct, kw_only=True):
@@ -334,30 +343,30 @@ class GetProducerConnectionsHeader(Struct, kw_only=True):
 
 
 class GetConsumeStatsHeader(Struct, kw_only=True):
-    """GET_CONSUME_STATS. `topic_list` joins names with semicolons."""
+    """GET_CONSUME_STATS. `topic_list` is separated by semicolons."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str = ""
     topic_list: str = field(name="topicList", default="")
 
 
-# --- members of a broker group ------------------------------------------------------------------
+# --- broker group membership ---
 
 
 class TransferLeaderHeader(Struct, kw_only=True):
-    """TRANSFER_LEADER: to which replica; to any that is ready if empty."""
+    """TRANSFER_LEADER. An empty `replica_id` selects any replica that is ready."""
 
     replica_id: str = field(name="replicaId", default="")
 
 
 class TransferLeaderResponse(Struct, kw_only=True):
-    """Who leads now; empty if that is not known yet."""
+    """Response to TRANSFER_LEADER: the new leader, or empty if it is not known yet."""
 
     replica_id: str = field(name="replicaId", default="")
 
 
 class AddReplicaHeader(Struct, kw_only=True):
-    """ADD_REPLICA: who joins the group, and where it is."""
+    """ADD_REPLICA: the id and addresses of the replica to add."""
 
     replica_id: str = field(name="replicaId")
     address: str
@@ -365,15 +374,15 @@ class AddReplicaHeader(Struct, kw_only=True):
 
 
 class RemoveReplicaHeader(Struct, kw_only=True):
-    """REMOVE_REPLICA: who leaves the group."""
+    """REMOVE_REPLICA."""
 
     replica_id: str = field(name="replicaId")
 
 
 def to_ext(header: Struct) -> dict[str, str]:
-    """Returns the extension fields to send: decimals, `true`/`false`, text.
+    """Convert a typed header to extension fields with string values.
 
-    Fields that are `None`, and optional texts that are empty, are left out.
+    `None` values and empty optional strings are omitted.
     """
     ext: dict[str, str] = {}
     for attribute, wire_name, required in _wire_names(type(header)):

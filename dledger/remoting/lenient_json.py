@@ -1,7 +1,7 @@
-"""A JSON reader that also takes what others write: bare numbers and objects as keys, odd text.
+"""JSON parser that also accepts the non-standard output of other RocketMQ implementations.
 
-The fast reader is always tried first. The tolerant one is linear in its input and refuses nesting
-deeper than any real body has.
+It allows unquoted numbers, words and objects as keys, and invalid Unicode. The strict parser is
+always tried first. The lenient parser runs in linear time and limits the nesting depth.
 """
 
 from __future__ import annotations
@@ -19,19 +19,18 @@ _DEPTH_MAX = 64
 _SPACE = re.compile(r"[ \t\r\n]*")
 _NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _WORD = re.compile(r"[A-Za-z_$][A-Za-z0-9_$.-]*")
-# Escapes of a JSON text: a pair of surrogates, half of one, anything else.
+# JSON escapes: a surrogate pair, a lone surrogate (captured), or any other escape.
 _ESCAPE = re.compile(r"\\u[dD][89abAB]..\\u[dD][c-fC-F]..|(\\u[dD][89a-fA-F]..)|\\.")
 _LITERALS = {"true": True, "false": False, "null": None}
 
 
 def parse_lenient_json(data: bytes) -> Any:
-    """Returns the value of a JSON text whose map keys may be bare numbers, words or objects.
+    """Parse JSON whose keys may be unquoted numbers, words or objects.
 
-    Returns:
-        Keys are always strings: a bare number by its digits, an object by its compact JSON.
+    Keys are returned as strings: a number as its digits, an object as compact JSON.
 
     Raises:
-        MalformedBodyError: Not JSON even so, or nested more than 64 deep.
+        MalformedBodyError: The data cannot be parsed, or is nested more than 64 deep.
     """
     try:
         return msgspec.json.decode(data)
@@ -43,15 +42,15 @@ def parse_lenient_json(data: bytes) -> Any:
     except (ValueError, IndexError) as exc:
         raise MalformedBodyError(f"body is not JSON: {exc}") from exc
     if _skip(text, at) != len(text):
-        raise MalformedBodyError(f"body is not JSON: more text at character {at}")
+        raise MalformedBodyError(f"body is not JSON: trailing data at character {at}")
     return value
 
 
 def mend_text(data: bytes) -> bytes:
-    """Returns a JSON text as UTF-8 without half characters.
+    """Replace invalid UTF-8 and lone surrogate escapes in JSON with U+FFFD, as Java does.
 
-    Clients write text in other encodings, and cut emoji in two. As in Java, what stands for no
-    character becomes U+FFFD: the rest of the text, and of the connection, is none the worse.
+    Some clients send other encodings or truncate a surrogate pair. That should not fail the request
+    or close the connection.
     """
     text = data.decode(errors="replace")
     return _ESCAPE.sub(lambda found: r"\ufffd" if found[1] else found[0], text).encode()

@@ -1,4 +1,4 @@
-"""Typed headers of what brokers, clients and admin tools ask nameservers; see `headers`."""
+"""Typed headers of nameserver requests. See `headers` for the conventions."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from dledger.remoting.headers import Int32, Int64
 
 
 class RegisterBrokerHeader(Struct, kw_only=True):
-    """REGISTER_BROKER.
+    """REGISTER_BROKER. The attributes below are dledger extensions.
 
-    Ours: `term` (the highest one wins broker id 0), `shared_address`, an address that the leader
-    took over from the one before it, and `has_users`, whether the broker asks who somebody is; None
-    from brokers that do not say. `life` differs with every start of the replica, and `number`
-    counts its registrations since then: one that arrives behind a later one is refused.
+    Attributes:
+        term: Raft term. The registration with the highest term gets broker id 0.
+        shared_address: Address that the leader took over from the previous leader.
+        has_users: Whether the broker authenticates clients. None if it does not report this.
+        life: Run id, which changes at every start of the replica.
+        number: Sequence number of the registration within the run. A registration that arrives
+            after a newer one is rejected.
     """
 
     broker_name: str = field(name="brokerName")
@@ -33,10 +36,13 @@ class RegisterBrokerHeader(Struct, kw_only=True):
 
 
 class RegisterBrokerResponse(Struct, kw_only=True):
-    """Who leads the registered broker group, as far as the nameserver knows.
+    """Response to REGISTER_BROKER, with the group's leader as known to the nameserver.
 
-    Ours: `takes_changes`, whether next time the changes since this registration are enough, and
-    `knows_users`, whether the nameserver has the group's users; None if it does not want them.
+    Attributes:
+        accepts_deltas: Whether the next registration may contain only the changes since this one
+            (dledger extension).
+        knows_users: Whether the nameserver has the broker group's users, or None if it does not
+            need them (dledger extension).
     """
 
     ha_server_address: str = field(name="haServerAddr", default="")
@@ -46,14 +52,14 @@ class RegisterBrokerResponse(Struct, kw_only=True):
 
 
 class PutUsersHeader(Struct, kw_only=True):
-    """PUT_USERS: a replica tells a nameserver who the users of its group are."""
+    """PUT_USERS: a replica sends its broker group's users to a nameserver."""
 
     broker_name: str = field(name="brokerName")
     broker_address: str = field(name="brokerAddr")
 
 
 class UnregisterBrokerHeader(Struct, kw_only=True):
-    """UNREGISTER_BROKER. `life` is ours, as in a registration: a later life is not removed."""
+    """UNREGISTER_BROKER. `life` is as in `RegisterBrokerHeader`; a later run is not removed."""
 
     broker_name: str = field(name="brokerName")
     broker_address: str = field(name="brokerAddr")
@@ -63,7 +69,10 @@ class UnregisterBrokerHeader(Struct, kw_only=True):
 
 
 class GetRouteHeader(Struct, kw_only=True):
-    """GET_ROUTEINFO_BY_TOPIC. `own_addresses` is ours: the replicas' own, never a shared one."""
+    """GET_ROUTEINFO_BY_TOPIC.
+
+    `own_addresses` (dledger extension) requests each replica's own address, never a shared one.
+    """
 
     topic: str
     accept_standard_json_only: bool = field(name="acceptStandardJsonOnly", default=False)
@@ -160,12 +169,12 @@ class WritePermissionHeader(Struct, kw_only=True):
 
 
 class WipeWritePermissionResponse(Struct, kw_only=True):
-    """How many topics of the broker lost their write permission."""
+    """Number of the broker's topics whose write permission was removed."""
 
     topic_count: Int32 = field(name="wipeTopicCount")
 
 
 class AddWritePermissionResponse(Struct, kw_only=True):
-    """How many topics of the broker got their write permission back."""
+    """Number of the broker's topics whose write permission was restored."""
 
     topic_count: Int32 = field(name="addTopicCount")

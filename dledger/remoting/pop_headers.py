@@ -1,4 +1,4 @@
-"""Typed headers of popping (200050 to 200055); see `headers`."""
+"""Typed headers of pop requests and responses. See `headers` for the conventions."""
 
 from __future__ import annotations
 
@@ -8,9 +8,13 @@ from dledger.remoting.headers import Int32, Int64
 
 
 class PopMessageHeader(Struct, kw_only=True):
-    """POP_MESSAGE. `queue_id` -1: any; `init_mode` 0: begin with the oldest, 1: the newest.
+    """POP_MESSAGE.
 
-    `came_ms`, from replica to leader: when the group came, if it begins with the newest.
+    Attributes:
+        queue_id: -1 selects any queue.
+        init_mode: Initial offset: 0 for the oldest message, 1 for the newest.
+        came_ms: When the consumer group first appeared, if it starts at the newest message. Set by
+            a replica that forwards the request to the leader.
     """
 
     consumer_group: str = field(name="consumerGroup")
@@ -29,7 +33,7 @@ class PopMessageHeader(Struct, kw_only=True):
 
 
 class PopMessageResponse(Struct, kw_only=True):
-    """What every answer to a pop carries, found or not; see `dledger.message.receipt_handle`."""
+    """Fields of every pop response. See `dledger.message.receipt_handle`."""
 
     pop_ms: Int64 = field(name="popTime", default=0)
     invisible_ms: Int64 = field(name="invisibleTime", default=0)
@@ -41,7 +45,7 @@ class PopMessageResponse(Struct, kw_only=True):
 
 
 class PeekMessageHeader(Struct, kw_only=True):
-    """PEEK_MESSAGE: what a pop would get, without getting it."""
+    """PEEK_MESSAGE: read the messages that a pop would return, without leasing them."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str
@@ -71,7 +75,7 @@ class ChangeInvisibleTimeHeader(Struct, kw_only=True):
 
 
 class ChangeInvisibleTimeResponse(Struct, kw_only=True):
-    """With what the client makes the new handle; its start is the message's offset."""
+    """Fields for building the new receipt handle, whose start is the message's offset."""
 
     pop_ms: Int64 = field(name="popTime")
     invisible_ms: Int64 = field(name="invisibleTime")
@@ -79,7 +83,7 @@ class ChangeInvisibleTimeResponse(Struct, kw_only=True):
 
 
 class NotificationHeader(Struct, kw_only=True):
-    """NOTIFICATION: waits until a pop would find something."""
+    """NOTIFICATION: wait until a message is available to pop."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str
@@ -93,14 +97,14 @@ class NotificationHeader(Struct, kw_only=True):
 
 
 class NotificationResponse(Struct, kw_only=True):
-    """Whether there is something."""
+    """Response to NOTIFICATION."""
 
     has_message: bool = field(name="hasMsg", default=False)
     is_full: bool = field(name="pollingFull", default=False)
 
 
 class PollingInfoHeader(Struct, kw_only=True):
-    """POLLING_INFO: how many pops wait."""
+    """POLLING_INFO: get the number of waiting pop requests."""
 
     consumer_group: str = field(name="consumerGroup")
     topic: str

@@ -1,7 +1,7 @@
-"""Single sends, the request that is worth a way of its own: decoded and answered in one step each.
+"""Fast-path codec for single-message sends: one step to decode, one to encode the response.
 
-Nothing here decides anything that `commands` and `headers` do not: what is not certainly an
-ordinary send is left to them, and both give the same values and the same bytes.
+The results are identical to those of `commands` and `headers`. Any frame that is not clearly an
+ordinary send is left to those modules.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dledger.remoting.commands import (
 )
 from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
 
-# Our own clients and replicas say more than official clients do, in fields that begin like this.
+# Prefix of the extension fields that only dledger's clients and replicas send.
 _OWN_MARK = b'"dl'
 _KEY_MARK, _MESSAGE_MARK, _OFFSET_MARK, _QUEUE_MARK = "<key>", "<message>", "<offset>", "<queue>"
 
@@ -41,7 +41,7 @@ class _LongNames(JsonHeader):
 
 _START_BYTES = 12
 _Decoder = msgspec.json.Decoder[_ShortNames] | msgspec.json.Decoder[_LongNames]
-# By how the headers begin that Java, C++ and Go clients write.
+# Keyed by the first bytes of the headers that the Java, C++ and Go clients write.
 _DECODERS: Mapping[bytes, tuple[int, _Decoder]] = MappingProxyType(
     {
         b'{"code":310,': (
@@ -54,15 +54,15 @@ _DECODERS: Mapping[bytes, tuple[int, _Decoder]] = MappingProxyType(
 
 
 def may_be_send(frame: Frame) -> bool:
-    """Tells at little cost whether `decode_send` is worth trying."""
+    """Return whether `decode_send` may succeed. A cheap pre-check."""
     header = frame.header
     return header[:_START_BYTES] in _DECODERS and _OWN_MARK not in header
 
 
 def decode_send(frame: Frame) -> tuple[int, SendHeader] | None:
-    """Returns opaque and fields of a client's send of one message that wants an answer.
+    """Return the opaque and header of a single-message send that expects a response.
 
-    None means: look at the frame as at any other. That may well be such a send too.
+    None means that the frame must take the general path. It may still be such a send.
     """
     header = frame.header
     found = _DECODERS.get(header[:_START_BYTES])
@@ -88,9 +88,9 @@ _decode_signed = msgspec.json.Decoder(_Signed).decode
 
 
 def signed_fields(frame: Frame) -> tuple[dict[str, str], int]:
-    """Returns the fields of a send as their sender has signed them, and his version.
+    """Return a send's extension fields as they were signed, and the sender's version.
 
-    None of them stands for: look at the frame as at any other.
+    Empty fields mean that the frame must take the general path.
     """
     try:
         request = _decode_signed(frame.header)
@@ -100,16 +100,16 @@ def signed_fields(frame: Frame) -> tuple[dict[str, str], int]:
 
 
 class SendAnswers:
-    """Answers to sends of one message: all but five values is the same in each."""
+    """Template-based encoder of send responses, which differ in only five values."""
 
     __slots__ = ("_template",)
 
     def __init__(self, host: str, fixed: Mapping[str, str]) -> None:
-        """Makes the template from an answer that is encoded as any other.
+        """Build the template with the general encoder.
 
         Args:
-            host: Beginning of the message ids: the broker's packed address in hexadecimal.
-            fixed: What stands in every answer behind the queue's place.
+            host: Prefix of the message ids: the broker's packed address in hexadecimal.
+            fixed: Constant fields that follow the queue offset in every response.
         """
         ext = {
             "msgId": host + _MESSAGE_MARK,
@@ -138,14 +138,10 @@ class SendAnswers:
         physical_offsets: Sequence[int],
         unique_keys: Sequence[bytes],
     ) -> list[bytes]:
-        """Returns frames, one for each request.
+        """Return one response frame per request.
 
-        Args:
-            opaques: Of the requests.
-            queue_ids: Where each message is.
-            queue_offsets: Its offset there.
-            physical_offsets: And in the log.
-            unique_keys: Of each message: ASCII letters and digits.
+        The arguments are parallel sequences. `unique_keys` may contain only ASCII letters and
+        digits.
         """
         template = self._template
         return encode_frames(

@@ -1,10 +1,9 @@
-"""The asyncio server of the remoting protocol.
+"""Asyncio remoting server.
 
-The first request of a connection. Until it is whole, the connection is a stranger's.
-
-Whoever has sent a request may send more of any size at once. Before that, frames of up to 16 MiB
-that never end would let anybody fill the server's memory: so of each address only a few large ones
-are read at a time, the others wait for their turn, and all are given up after a while.
+A connection is pending until its first frame is complete. Without a limit, pending connections
+could exhaust memory with unfinished frames of up to 16 MiB. Therefore only a few large first frames
+per source address are read at a time, the others wait, and all of them time out. The restriction
+ends with the first request.
 """
 
 from __future__ import annotations
@@ -36,23 +35,23 @@ from dledger.tls.stream import MakeProtocol
 
 logger = logging.getLogger(__name__)
 
-PORT = "remoting"  # as the entrance calls it
+PORT = "remoting"  # port name for the acceptor
 SMALL_BYTES = 64 * 1024
-LARGE_MAX = 8  # of one address at a time
-_TOTAL_BYTES = 4  # how a frame begins: with the length of what follows
+LARGE_MAX = 8  # concurrent large first frames per source address
+_TOTAL_BYTES = 4  # size of a frame's length prefix
 
 
 class FirstFrames:
-    """The connections of one server whose first request is still on its way."""
+    """Admission control for the large first frames of one server."""
 
     def __init__(self, strangers: Strangers[Stranger], frame_bytes_max: int) -> None:
         self.strangers = strangers
         self.frame_bytes_max = frame_bytes_max
-        self._large: dict[str, int] = {}  # being read, by address
-        self._waiting: dict[str, dict[FirstFrame, None]] = {}  # the first comes first
+        self._large: dict[str, int] = {}  # number being read, by source address
+        self._waiting: dict[str, dict[FirstFrame, None]] = {}  # in arrival order
 
     def begin_large(self, frame: FirstFrame, source: str) -> bool:
-        """Returns whether a large frame may be read on; if not, it is told when it may."""
+        """Acquire a slot for a large frame. If none is free, queue the frame and return False."""
         if self._large.get(source, 0) >= LARGE_MAX:
             self._waiting.setdefault(source, {})[frame] = None
             return False
@@ -60,7 +59,7 @@ class FirstFrames:
         return True
 
     def end_large(self, source: str) -> None:
-        """Gives the place of a large frame to the next one of that address."""
+        """Release a slot, passing it to the next waiting frame from the same source."""
         waiting = self._waiting.get(source)
         if waiting:
             following = next(iter(waiting))
@@ -72,7 +71,7 @@ class FirstFrames:
             del self._large[source]
 
     def forget(self, frame: FirstFrame, source: str) -> None:
-        """Lets a frame wait no longer."""
+        """Remove a frame from the wait queue."""
         waiting = self._waiting[source]
         del waiting[frame]
         if not waiting:
@@ -80,7 +79,7 @@ class FirstFrames:
 
 
 class FirstFrame(asyncio.Protocol):
-    """Gathers the first frame, then leaves the connection to the protocol that it is for."""
+    """Protocol that buffers the first frame, then switches to the real protocol."""
 
     def __init__(self, frames: FirstFrames, make: MakeProtocol) -> None:
         self.port = PORT
@@ -90,12 +89,12 @@ class FirstFrame(asyncio.Protocol):
         self._host = ""
         self._pieces: list[bytes] = []
         self._size = 0
-        self._is_large = False  # has a place among the large ones
-        self._is_waiting = False  # for such a place
+        self._is_large = False  # holds a large-frame slot
+        self._is_waiting = False  # waits for a large-frame slot
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Joins the strangers."""
+        """Register as a pending connection and start the timeout."""
         self._transport = transport
         peer = transport.get_extra_info("peername")
         self._host = str(peer[0]) if isinstance(peer, (tuple, list)) and peer else ""
@@ -106,7 +105,7 @@ class FirstFrame(asyncio.Protocol):
             gone.abort()
 
     def data_received(self, data: bytes) -> None:
-        """Takes bytes, and hands over all that came once the first frame is whole."""
+        """Buffer data, and switch protocols once the first frame is complete."""
         self._pieces.append(data)
         self._size += len(data)
         if self._size < _TOTAL_BYTES:
@@ -114,7 +113,7 @@ class FirstFrame(asyncio.Protocol):
         if len(self._pieces[0]) < _TOTAL_BYTES:
             self._pieces = [b"".join(self._pieces)]
         total = int.from_bytes(self._pieces[0][:_TOTAL_BYTES])
-        # What is no frame is for the protocol to refuse.
+        # The real protocol rejects an invalid length.
         if self._size >= _TOTAL_BYTES + total or total > self._frames.frame_bytes_max:
             self._hand_over()
         elif self._size > SMALL_BYTES and not self._is_large and not self._is_waiting:
@@ -124,16 +123,16 @@ class FirstFrame(asyncio.Protocol):
                 self._transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Leaves without having asked for anything."""
+        """Release the slot and the timer."""
         self._leave()
 
     def abort(self) -> None:
-        """Ends the connection."""
+        """Abort the connection."""
         self._leave()
         self._transport.abort()
 
     def go_on(self) -> None:
-        """Is given a place among the large frames."""
+        """Resume reading after being granted a large-frame slot."""
         self._is_waiting = False
         self._is_large = True
         self._transport.resume_reading()
@@ -160,39 +159,39 @@ class FirstFrame(asyncio.Protocol):
             self._frames.end_large(source_of(self._host))
 
 
-# Peers for whom there is no room are told so for a while, so many at a time.
+# How long a rejected connection stays open to receive error responses, and how many may.
 REFUSE_S = 2.0
 _REFUSED_MAX = 64
-_HTTP2 = int.from_bytes(b"PRI ")  # how HTTP/2 begins, read as the length of a frame
-TLS_ONLY = "only TLS is taken here: say tls=True, or set DLEDGER_TLS=1"
-_IDLE_LOOKS = 3  # an idle connection is closed after one third more than the timeout at most
+_HTTP2 = int.from_bytes(b"PRI ")  # start of the HTTP/2 preface, read as a frame length
+TLS_ONLY = "this server requires TLS: pass tls=True, or set DLEDGER_TLS=1"
+_IDLE_LOOKS = 3  # checks per idle timeout, so a connection closes at most a third late
 
 
 class Handler(Protocol):
-    """What a server does with requests."""
+    """Request handler of a `RemotingServer`."""
 
     def handle(self, connection: Connection, command: Command) -> None:
-        """Takes a request, on the loop, and must not block.
+        """Handle a request. Called on the event loop; must not block.
 
-        It is answered now or later through `connection.reply`; a request that is not one-way and
-        never answered takes one of its connection's places for good. An exception becomes a
-        SYSTEM_ERROR answer and one ERROR line.
+        Respond now or later with `connection.reply`. A two-way request occupies an in-flight slot
+        until then. An exception is logged and results in a SYSTEM_ERROR response.
         """
         ...
 
     def connection_lost(self, connection: Connection) -> None:
-        """Is told once that a connection is gone; answers to it are dropped from now on."""
+        """Handle a closed connection. Called once; later responses to it are dropped."""
         ...
 
 
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits of a server.
+    """Limits of a remoting server.
 
-    A connection at `inflight_max` requests, or with more than `write_high_water_bytes` to write,
-    is not read from. One with more than `write_bytes_max` gets nothing but answers, and is closed
-    when its peer takes nothing for `write_stall_s`.
-    `inflight_bytes_max` counts the bodies of unanswered requests over all connections; requests
-    above it get SYSTEM_BUSY.
+    The server stops reading from a connection that has `inflight_max` requests in flight or more
+    than `write_high_water_bytes` of buffered output. Above `write_bytes_max` it sends only
+    responses, and closes the connection if the peer reads nothing for `write_stall_s`.
+
+    `inflight_bytes_max` limits the bodies of in-flight requests across all connections. Requests
+    beyond it get SYSTEM_BUSY.
     """
 
     frame_bytes_max: int = FRAME_BYTES_MAX
@@ -229,7 +228,7 @@ class Connection(Link):
         self._inflight_max = server.config.inflight_max
         self._silent_looks = 0
         self._reads_seen = -1
-        self._refusal = ""  # why nothing is done for this peer
+        self._refusal = ""  # if set, every request is rejected with this remark
         self._takes_runs = True
 
     def __repr__(self) -> str:
@@ -237,23 +236,23 @@ class Connection(Link):
 
     @property
     def inflight(self) -> int:
-        """Requests taken and not answered."""
+        """Number of accepted requests that have no response yet."""
         return self._inflight
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Joins the server, or leaves at once when it is full."""
+        """Register with the server, which may reject the connection."""
         super().connection_made(transport)
         keep_alive(transport.get_extra_info("socket"), ACCEPTED_SILENT_S)
         self._server._joined(self)
 
     @property
     def takes_reserved_descriptor(self) -> bool:
-        """Whether the process has no open files left for this connection."""
+        """Whether this connection uses a file descriptor reserved for other purposes."""
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
         return sock is not None and is_reserved(sock.fileno())
 
     def look_idle(self) -> bool:
-        """Returns whether nothing was read for several looks in a row."""
+        """Record an idle check. Return whether nothing was read for the whole idle timeout."""
         self._silent_looks = 0 if self._reads != self._reads_seen else self._silent_looks + 1
         self._reads_seen = self._reads
         return self._silent_looks > _IDLE_LOOKS
@@ -262,16 +261,17 @@ class Connection(Link):
         return self._inflight < self._inflight_max and not self._write_paused
 
     def refuse(self, why: str) -> None:
-        """Refuses whatever the peer asks for, and closes after a while.
+        """Reject all requests, and close the connection after `REJECT_LINGER_S`.
 
-        Closing at once, the peer would not know what became of its request, and come again sooner.
+        After an immediate close, the peer would not know the outcome of its request and would
+        reconnect sooner.
         """
         self._refusal = why
         self._takes_runs = False
         self._loop.call_later(REFUSE_S, self.close)
 
     def room(self) -> tuple[int, int]:
-        """Returns how many requests more may be taken, and how many bytes in their bodies."""
+        """Return how many more requests, and how many more body bytes, can be accepted."""
         server = self._server
         return (
             self._inflight_max - self._inflight,
@@ -279,19 +279,19 @@ class Connection(Link):
         )
 
     def took(self, count: int, size_bytes: int) -> None:
-        """Notes that a `TakeRun` has taken requests with so many bytes in their bodies."""
+        """Count accepted requests and their body bytes as in flight."""
         self._inflight += count
         self._inflight_bytes += size_bytes
         self._server.inflight += count
         self._server.inflight_bytes += size_bytes
 
     def reply_run(self, answers: bytes, count: int, size_bytes: int) -> None:
-        """Answers requests that a `TakeRun` has taken; does nothing on a closed connection.
+        """Respond to requests accepted by a `FastPath`. Writes nothing if the connection is closed.
 
         Args:
-            answers: Whole frames.
-            count: Of requests.
-            size_bytes: Of their bodies.
+            responses: Complete response frames.
+            count: Number of requests.
+            size_bytes: Total size of the request bodies.
         """
         if not self._closing:
             self._write(answers, (), len(answers))
@@ -311,7 +311,7 @@ class Connection(Link):
             self._release_oneway(command)
             return
         if server.inflight_bytes > server.config.inflight_bytes_max and size:
-            remark = f"[OVERLOAD] {server.inflight_bytes} bytes of requests are under way"
+            remark = f"[OVERLOAD] {server.inflight_bytes} bytes of requests are in flight"
             self.reply(command, ResponseCode.SYSTEM_BUSY, {EXT_OUTCOME: OUTCOME_REFUSED}, remark)
             self._release_oneway(command)
             return
@@ -326,7 +326,7 @@ class Connection(Link):
         self._release_oneway(command)
 
     def _release_oneway(self, command: Command) -> None:
-        # Nothing is answered, so its place is free as soon as the handler has returned.
+        # A one-way request has no response, so its slot is free once the handler returns.
         if command.is_oneway:
             command.answered = True
             self._finished(command)
@@ -342,9 +342,9 @@ class Connection(Link):
         return is_misread(command, code, ext)
 
     def set_aside(self, command: Command) -> None:
-        """Gives back the place of a request that will wait, so that those behind it are read.
+        """Release the in-flight slot of a long poll, so that later requests are still read.
 
-        Whoever lets requests wait bounds how many do. May be called again for the same request.
+        The caller must bound the number of parked requests. Idempotent.
         """
         if not command.waits and not command.answered:
             self._release(1, len(command.body))
@@ -356,7 +356,7 @@ class Connection(Link):
 
     def _release(self, count: int, size_bytes: int) -> None:
         if self._lost.done():
-            return  # `_on_lost` has given back everything
+            return  # `_on_lost` has released everything
         self._inflight -= count
         self._inflight_bytes -= size_bytes
         self._server._released(count, size_bytes)
@@ -369,19 +369,19 @@ class Connection(Link):
 
 
 class _PlainConnection(Connection):
-    """Of a client that speaks plain text where only TLS is taken: it is told so, for good."""
+    """Plaintext connection to a TLS-only server. Its requests get a non-retryable error."""
 
     refusal_code = ResponseCode.NO_PERMISSION
 
 
-# Takes requests that it knows a short way for from the front of what has come; whether it took
-# any. It calls `Connection.took` for them, and answers each later, by `reply_run` or as a command.
-# The others come to the handler.
+# Consumes leading frames that it can handle directly, and returns whether it consumed any. It must
+# call `Connection.add_inflight` for them and respond later, with `reply_batch` or as to a command.
+# The remaining frames go to the handler.
 TakeRun = Callable[[Connection, deque[Frame]], bool]
 
 
 class RemotingServer:
-    """Listens, and hands requests to a handler."""
+    """Server that accepts remoting connections and dispatches their requests to a handler."""
 
     def __init__(
         self,
@@ -389,26 +389,20 @@ class RemotingServer:
         config: ServerConfig | None = None,
         entrance: Entrance | None = None,
     ) -> None:
-        """Listens to nothing yet.
-
-        Args:
-            handler: Takes the requests.
-            config: Limits.
-            entrance: What connections go through first; None: they speak plain text.
-        """
+        """Create a server. Without an `acceptor`, all connections use plaintext."""
         self.handler = handler
         self.config = config or ServerConfig()
-        self.grpc_port = 0  # for gRPC clients that come here; 0: there is none
+        self.grpc_port = 0  # for the hint to gRPC clients that connect here; 0 if gRPC is off
         self._entrance = entrance
-        self._make: MakeProtocol | None = None  # what listeners give new connections
+        self._make: MakeProtocol | None = None  # protocol factory shared by all listeners
         self.take_run: TakeRun | None = None
-        self.inflight = 0  # requests taken and not answered, over all connections
-        self.inflight_bytes = 0  # of their bodies
+        self.inflight = 0  # requests without a response, across all connections
+        self.inflight_bytes = 0  # total size of their bodies
         self._connections: dict[int, Connection] = {}
         self._refused: set[Connection] = set()
         self._next_id = 1
         self._server: asyncio.Server | None = None
-        self._listeners: list[asyncio.Server] = []  # that one and those of `listen`
+        self._listeners: list[asyncio.Server] = []  # `_server` and those added by `listen`
         self._stopping = False
         self._idle: asyncio.Future[None] | None = None
         self._sweep: asyncio.TimerHandle | None = None
@@ -421,7 +415,7 @@ class RemotingServer:
 
     @property
     def port(self) -> int:
-        """The port that is listened on; 0 before `start`."""
+        """The listening port, or 0 before `start`."""
         if self._server is None or not self._server.sockets:
             return 0
         port: int = self._server.sockets[0].getsockname()[1]
@@ -433,25 +427,25 @@ class RemotingServer:
         return list(self._connections.values())
 
     async def start(self, host: str, port: int) -> None:
-        """Begins to listen; port 0 takes any free one.
+        """Start listening. Port 0 selects a free port.
 
         Raises:
-            ConfigError: The address cannot be listened on.
+            ConfigError: The address cannot be bound.
         """
         self._server = await self.listen(host, port)
         self._sweep = asyncio.get_running_loop().call_later(self._look_s, self._look_for_idle)
 
     async def listen(self, host: str, port: int) -> asyncio.Server:
-        """Begins to listen on one more address, for the caller to `close_listener` again.
+        """Listen on an additional address. The caller closes it with `close_listener`.
 
         Raises:
-            ConfigError: The address cannot be listened on.
+            ConfigError: The address cannot be bound.
         """
         loop = asyncio.get_running_loop()
         if self._make is None:
             self._make = self._behind_entrance()
         try:
-            # Not serving yet: whoever cancels us meanwhile leaves nothing open behind.
+            # Do not serve yet, so that cancellation here leaves no open socket.
             listener = await loop.create_server(
                 self._make,
                 plain_host(host),
@@ -466,21 +460,21 @@ class RemotingServer:
         self._listeners.append(listener)
         try:
             await listener.start_serving()
-        except OSError as exc:  # who has bound the address too may listen first
+        except OSError as exc:  # another socket bound to the same address may call listen() first
             listener.close()
             raise _cannot_listen(host, port, exc) from exc
         except BaseException:
             listener.close()
             raise
-        if self._stopping:  # meanwhile: nobody else would close it
+        if self._stopping:  # `stop` ran meanwhile and missed this listener
             close_listener(listener)
         return listener
 
     async def stop(self, drain_s: float = 3.0) -> None:
-        """Stops listening, lets unanswered requests be answered, then closes all connections.
+        """Stop listening, drain the requests in flight, then close all connections.
 
         Args:
-            drain_s: How long to wait for answers, and then for peers to take them.
+            drain_s: Time allowed for producing the responses and for peers to read them.
         """
         if self._stopping:
             return
@@ -499,7 +493,7 @@ class RemotingServer:
             self._idle = loop.create_future()
             await asyncio.wait({self._idle}, timeout=drain_s)
             if self.inflight:
-                logger.warning("stopped with %d unanswered requests", self.inflight)
+                logger.warning("stopped with %d requests in flight", self.inflight)
         open_connections = [*self.connections, *self._refused]
         for connection in open_connections:
             connection.close()
@@ -517,10 +511,12 @@ class RemotingServer:
         return self.config.idle_timeout_s / _IDLE_LOOKS
 
     def say_where_grpc_is(self, peer: str) -> None:
-        """Logs that a client speaks HTTP/2 here."""
+        """Log that a gRPC client connected to the remoting port."""
         there = f"connect it to port {self.grpc_port}" if self.grpc_port else "set grpc_port"
         logger.warning(
-            "connection closed: a gRPC client came to this port: %s peer=%s", there, peer
+            "connection closed: a gRPC client connected to the remoting port: %s peer=%s",
+            there,
+            peer,
         )
 
     def _behind_entrance(self) -> MakeProtocol:
@@ -530,8 +526,8 @@ class RemotingServer:
         return self._entrance.protect(
             lambda: FirstFrame(frames, self._new_connection),
             PORT,
-            # Only gRPC clients ask for it; without it they end in the handshake, and nobody could
-            # tell them apart from others whose TLS fails.
+            # Only gRPC clients request h2. Without it they would fail in the handshake, which could
+            # not be told apart from other TLS failures.
             protocols=("h2",),
             make_refusal=lambda: self._new_connection(_PlainConnection),
         )
@@ -543,7 +539,7 @@ class RemotingServer:
 
     def _joined(self, connection: Connection) -> None:
         if self._stopping:
-            self._turn_away(connection, "the server stops")
+            self._turn_away(connection, "the server is stopping")
         elif len(self._connections) >= self.config.connections_max:
             self._refuse(connection, f"connections_max = {self.config.connections_max} is reached")
         elif connection.takes_reserved_descriptor:
@@ -554,13 +550,13 @@ class RemotingServer:
             self._connections[connection.id] = connection
 
     def _refuse(self, connection: Connection, why: str) -> None:
-        """Lets a peer know that there is no room: what it asked for was certainly not done."""
+        """Log and reject a connection for lack of capacity. Its requests have no effect."""
         logger.warning("connection refused: %s peer=%s", why, connection.peer)
         self._turn_away(connection, why)
 
     def _turn_away(self, connection: Connection, why: str) -> None:
         if len(self._refused) >= _REFUSED_MAX:
-            connection._abort_unless_lost()  # closed in order, it would keep its descriptor a while
+            connection._abort_unless_lost()  # a graceful close would keep the descriptor open
         else:
             self._refused.add(connection)
             connection.refuse(why)
@@ -568,7 +564,7 @@ class RemotingServer:
     def _left(self, connection: Connection) -> None:
         self._refused.discard(connection)
         if self._connections.pop(connection.id, None) is None:
-            return  # it never came in
+            return  # it was rejected
         try:
             self.handler.connection_lost(connection)
         except Exception:

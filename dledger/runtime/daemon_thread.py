@@ -1,8 +1,9 @@
-"""The threads that clients start, also where gevent or eventlet has replaced `threading`.
+"""Client threads that also work when gevent or eventlet has patched `threading`.
 
-There they are green, the loop's too (`dledger/client/sync/green_loop.py`). Only what is started
-outside gevent's main thread, in its pool say, is a thread of the operating system all the same:
-nothing runs the hub there for long, so a green one would never get its turn.
+Under monkey patching, threads are green, including the event loop's (see
+`dledger/client/sync/green_loop.py`). The exception is a thread started outside gevent's main
+thread, for example from its thread pool. No hub runs there for long, so a green thread would
+starve, and a native thread is used instead.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ _LOOK_S = 0.002
 
 
 def has_gevent() -> bool:
-    """Whether gevent has replaced the threads of this process."""
+    """Return whether gevent has patched `threading`."""
     gevent = sys.modules.get("gevent.monkey")
     return gevent is not None and bool(gevent.is_module_patched("threading"))
 
 
 def has_eventlet() -> bool:
-    """Whether eventlet has replaced the threads of this process."""
+    """Return whether eventlet has patched threads."""
     eventlet = sys.modules.get("eventlet.patcher")
     return eventlet is not None and bool(eventlet.is_monkey_patched("thread"))
 
 
 def is_outside_hub() -> bool:
-    """Whether gevent has replaced the threads, and this is not the system's thread of its hub."""
+    """Return whether gevent is active and the caller is outside its main native thread."""
     if not has_gevent():
         return False
     here = sys.modules["gevent.monkey"].get_original("_thread", "get_ident")()
@@ -42,19 +43,19 @@ def is_outside_hub() -> bool:
 
 
 def is_green() -> bool:
-    """Whether threads that are started here are green."""
+    """Return whether threads started from the calling thread are green."""
     return has_eventlet() or (has_gevent() and not is_outside_hub())
 
 
 def for_this_thread(module: str, name: str) -> Any:
-    """Returns a function of the standard library: outside gevent's hub, not its replacement."""
+    """Return a standard library function, unpatched if the caller is outside gevent's hub."""
     if is_outside_hub():
         return sys.modules["gevent.monkey"].get_original(module, name)
     return getattr(import_module(module), name)
 
 
 async def in_thread(work: Callable[[], T], name: str) -> T:
-    """Does what `asyncio.to_thread` does, whose threads would be green outside gevent's hub."""
+    """Run `work` like `asyncio.to_thread`, but in a native thread when outside gevent's hub."""
     if not is_outside_hub():
         return await asyncio.to_thread(work)
     context, outcome = contextvars.copy_context(), Future[T]()
@@ -71,10 +72,9 @@ async def in_thread(work: Callable[[], T], name: str) -> T:
 
 
 class DaemonThread:
-    """A thread that does not hold up the end of the process."""
+    """A green or native thread that does not delay process exit."""
 
     def __init__(self, target: Callable[[], None], name: str) -> None:
-        """Starts nothing."""
         self._identify: Callable[[], int] = threading.get_native_id
         self._target = target
         self._name = name
@@ -84,15 +84,15 @@ class DaemonThread:
 
     @property
     def is_here(self) -> bool:
-        """Whether this is the thread that asks."""
+        """Whether the caller is running in this thread."""
         return self._identify() == self._number
 
     def is_alive(self) -> bool:
-        """Whether it runs."""
+        """Return whether the thread is running."""
         return self._runs
 
     def start(self) -> None:
-        """Starts it, once."""
+        """Start the thread. Call at most once."""
         self._runs = True
         if is_green():
             self._identify = threading.get_ident
@@ -103,24 +103,24 @@ class DaemonThread:
             self._thread.start()
 
     def join(self, timeout_s: float | None = None) -> None:
-        """Waits until it has ended."""
+        """Wait until the thread exits or the timeout expires."""
         if self._thread is not None and not is_outside_hub():
             self._thread.join(timeout_s)
             return
         began = time.monotonic()
         while self._runs and (timeout_s is None or time.monotonic() - began < timeout_s):
-            time.sleep(_LOOK_S)  # others go on
+            time.sleep(_LOOK_S)  # yields to other green threads
 
     def _run(self) -> None:
         self._number = self._identify()
         try:
             self._target()
         finally:
-            self._number = 0  # the system gives it to others
+            self._number = 0  # thread ids are reused
             self._runs = False
 
     def _run_and_end_hub(self) -> None:
-        """Whatever waits here makes gevent open a hub, whose descriptors would stay open."""
+        """Run the target, then destroy this thread's gevent hub, whose descriptors would leak."""
         try:
             self._run()
         finally:

@@ -1,8 +1,8 @@
-"""Forked processes: what stays with the parent, and how its objects hear of it in the child.
+"""Fork handling for objects that own threads or connections.
 
-A fork copies every object, but only the thread that forked, and both processes then hold the same
-sockets. So whatever has threads or connections is told in the child, before anything else runs
-there: it lets go of them, and either begins anew or says what to do.
+A fork copies all objects but only the calling thread, and both processes share the sockets.
+Registered objects are notified in the child before any other code runs. They release the parent's
+resources, and either reinitialize or raise a helpful error when used.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ logger = logging.getLogger(__name__)
 
 LEFT_BEHIND: Final = (
     "it was started before this process was forked and works in the parent only: "
-    "make and start one here, after the fork"
+    "create and start a new one after the fork"
 )
 
 
 class Forked(Protocol):
-    """What wants to hear of forks."""
+    """An object that is notified of forks."""
 
     def forked(self) -> None:
-        """Called in the child, whose only thread this is. Must not wait for anybody."""
+        """Handle a fork. Called in the child's only thread; must not block."""
         ...
 
 
@@ -32,15 +32,15 @@ _owners: weakref.WeakSet[Forked] = weakref.WeakSet()
 
 
 def tell_in_child(owner: Forked) -> None:
-    """Has `owner.forked` called in every child that this process forks, while the owner lives."""
+    """Call `owner.forked` in every forked child. The owner is referenced weakly."""
     _owners.add(owner)
 
 
 def let_go(descriptor: int) -> None:
-    """Gives up a descriptor that the parent goes on using.
+    """Release a descriptor in the child, leaving the parent's copy open.
 
-    A connection ends only when every process has closed it. The number stays taken, by the null
-    device: an object that believes to own it may still close it.
+    A connection closes only when every process has closed it. The number is redirected to the null
+    device instead of being freed, because its original owner may still close it.
     """
     null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     try:
@@ -54,7 +54,7 @@ def _tell_all() -> None:
         try:
             owner.forked()
         except Exception:
-            logger.exception("not ready for a fork: %r", owner)
+            logger.exception("fork handler failed: %r", owner)
 
 
 if hasattr(os, "register_at_fork"):

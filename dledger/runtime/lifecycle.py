@@ -1,4 +1,4 @@
-"""Objects that are started and closed: `with` and `async with` do both."""
+"""Context manager base classes, and helpers for task and event loop shutdown."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ T = TypeVar("T")
 
 
 class Lifetime(ABC):
-    """Started by `with`, closed at its end."""
+    """Base class whose `with` block calls `start` and `close`."""
 
     @abstractmethod
     def start(self) -> None:
-        """Makes the object ready."""
+        """Start the object."""
 
     @abstractmethod
     def close(self) -> None:
-        """Lets go of everything it holds."""
+        """Release all resources."""
 
     def __enter__(self) -> Self:
-        """Starts."""
+        """Start the object and return it."""
         self.start()
         return self
 
@@ -34,23 +34,23 @@ class Lifetime(ABC):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Closes."""
+        """Close the object."""
         self.close()
 
 
 class AsyncLifetime(ABC):
-    """Started by `async with`, closed at its end."""
+    """Base class whose `async with` block calls `start` and `close`."""
 
     @abstractmethod
     async def start(self) -> None:
-        """Makes the object ready."""
+        """Start the object."""
 
     @abstractmethod
     async def close(self) -> None:
-        """Lets go of everything it holds."""
+        """Release all resources."""
 
     async def __aenter__(self) -> Self:
-        """Starts."""
+        """Start the object and return it."""
         await self.start()
         return self
 
@@ -60,15 +60,16 @@ class AsyncLifetime(ABC):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Closes."""
+        """Close the object."""
         await self.close()
 
 
 class _Here(threading.local):
-    """What is so in this thread.
+    """Per-thread state.
 
     Attributes:
-        ends_tasks_last: Its loop is a client's own, which lets the client end before its tasks.
+        ends_tasks_last: Whether this thread runs a client's own loop, which closes the client
+            before it cancels tasks.
     """
 
     ends_tasks_last = False
@@ -78,11 +79,10 @@ HERE: Final = _Here()
 
 
 def start_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
-    """Starts a task that only its owner ends.
+    """Start a task that is hidden from `asyncio.all_tasks`. The caller must end it.
 
-    When a program ends, `asyncio.run` cancels all tasks it finds, at once. Those of the program
-    then close their clients, and these need tasks of their own to bring in order what they have
-    taken: so these are not to be found. Whoever starts one ends it.
+    On exit, `asyncio.run` cancels all tasks at once. The application's tasks then close their
+    clients, which need their background tasks to finish outstanding work.
     """
     task = asyncio.get_running_loop().create_task(work, name=name)
     if not HERE.ends_tasks_last:
@@ -91,9 +91,9 @@ def start_task(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio
 
 
 def shielded(work: asyncio.Task[T]) -> asyncio.Future[T]:
-    """Awaits a task that goes on when the caller is cancelled, and whose owner knows of its errors.
+    """Shield a task from the caller's cancellation. The task's owner handles its errors.
 
-    It is `asyncio.shield` as before Python 3.14, which logs such a task's later errors.
+    This matches `asyncio.shield` before Python 3.14, which started to log such errors.
     """
     if work.done():
         return work
@@ -117,24 +117,23 @@ def shielded(work: asyncio.Task[T]) -> asyncio.Future[T]:
 
 
 class LoopEnd:
-    """Has some work done before the running loop ends, should it end before that was called off.
+    """Cleanup that runs when the event loop shuts down, unless it is disarmed first.
 
-    asyncio ends asynchronous generators in an orderly way after it has cancelled all tasks: so one
-    that waits for its end hears of that of the loop.
+    asyncio finalizes asynchronous generators after it has cancelled all tasks. A suspended
+    generator therefore serves as a shutdown hook.
     """
 
     def __init__(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Waits for nothing yet."""
         self._work: Callable[[], Awaitable[object]] | None = work
         self._generator: AsyncGenerator[None, None] | None = None
 
     async def watch(self) -> None:
-        """Begins to wait."""
+        """Register the hook with the running loop."""
         self._generator = self._wait()
         await anext(self._generator)
 
     async def call_off(self) -> None:
-        """Waits no more."""
+        """Remove the hook without running the cleanup."""
         self._work = None
         generator, self._generator = self._generator, None
         if generator is not None:

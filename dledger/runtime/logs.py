@@ -1,14 +1,12 @@
-"""Keeps a log readable, and its disk free, when the same thing happens all the time.
+"""Server logging: formats, rate limiting of repeated lines, and log file rotation.
 
-Keeps the file that a server's standard error goes to from growing without end.
+The process that starts a server redirects its standard error to a file and names that file in
+DLEDGER_LOG_FILE. The server checks the size after each line. When the file is too large, the server
+rotates it and redirects standard output and error to a new file.
 
-Whoever starts the server opens the file and names it in a variable. The server looks at its size
-with every line that it logs; when it is too large, it becomes the one old log that is kept, and
-standard output and error go to a new file.
-
-    DLEDGER_LOG_FORMAT    `text` or `json`: an object a line, for programs that collect logs
-    DLEDGER_LOG_BYTES     size of the file, 16MiB by default
-    DLEDGER_LOG_OLD       how many old ones are kept, 1 by default
+    DLEDGER_LOG_FORMAT    `text`, or `json` for one object per line
+    DLEDGER_LOG_BYTES     size at which the file is rotated; default 16MiB
+    DLEDGER_LOG_OLD       number of rotated files to keep; default 1
 """
 
 from __future__ import annotations
@@ -39,10 +37,10 @@ class _Window:
 
 
 class RepeatedLines(logging.Filter):
-    """Lets so many lines of one kind pass in a window of time, and says how many it left out.
+    """Filter that limits similar lines per time window and reports the number suppressed.
 
-    Of one kind are lines that one statement writes, whatever the values in them. For handlers: the
-    text of some records is changed.
+    Lines are similar if they share logger, level and format string. Attach the filter to handlers,
+    since it modifies some records.
     """
 
     def __init__(self, lines_max: int = LINES_MAX, window_s: float = WINDOW_S) -> None:
@@ -52,13 +50,13 @@ class RepeatedLines(logging.Filter):
         self._windows: dict[tuple[str, int, str], _Window] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Returns whether a line is written."""
+        """Return whether to log a record."""
         key = (record.name, record.levelno, str(record.msg))
         window = self._windows.get(key)
         if window is None or not 0 <= record.created - window.begin_s < self._window_s:
             left_out = 0 if window is None else window.count - self._lines_max
             if left_out > 0:
-                record.msg = f"{record.msg} [{left_out} more of this kind were left out before]"
+                record.msg = f"{record.msg} [{left_out} similar lines were suppressed]"
             if len(self._windows) >= _KINDS_MAX:
                 self._windows.clear()
             window = self._windows[key] = _Window(record.created)
@@ -67,12 +65,12 @@ class RepeatedLines(logging.Filter):
 
 
 def limit_repeated_lines() -> None:
-    """Limits what the process's log handlers write; to be called once they are there."""
+    """Add rate limiting to the root logger's handlers. Call after configuring them."""
     for handler in logging.getLogger().handlers:
         handler.addFilter(RepeatedLines())
 
 
-LOG_FILE_VARIABLE = "DLEDGER_LOG_FILE"  # relative to the folder that the server runs in
+LOG_FILE_VARIABLE = "DLEDGER_LOG_FILE"  # relative to the server's working directory
 FORMAT_VARIABLE, BYTES_VARIABLE, OLD_VARIABLE = (
     "DLEDGER_LOG_FORMAT",
     "DLEDGER_LOG_BYTES",
@@ -86,10 +84,10 @@ _BYTES_MIN, _OLD_MAX = 64 * 1024, 1000
 
 
 def log_to_standard_error(level: str | int) -> None:
-    """Has this process log lines of a level and above, as the environment wants them.
+    """Configure logging to standard error at `level`, as set in the environment.
 
     Raises:
-        ConfigError: What the environment wants makes no sense.
+        ConfigError: An environment variable is invalid.
     """
     path = os.environ.get(LOG_FILE_VARIABLE)
     bytes_max()
@@ -100,10 +98,10 @@ def log_to_standard_error(level: str | int) -> None:
 
 
 def wants_json() -> bool:
-    """Whether lines are to be JSON objects.
+    """Return whether DLEDGER_LOG_FORMAT selects JSON.
 
     Raises:
-        ConfigError: The variable says neither.
+        ConfigError: The value is neither `text` nor `json`.
     """
     wanted = os.environ.get(FORMAT_VARIABLE, "").strip().lower() or "text"
     if wanted not in ("text", "json"):
@@ -112,10 +110,10 @@ def wants_json() -> bool:
 
 
 def bytes_max() -> int:
-    """Returns how large a log may become.
+    """Return the size at which the log is rotated.
 
     Raises:
-        ConfigError: The variable names no size.
+        ConfigError: DLEDGER_LOG_BYTES is invalid.
     """
     text = os.environ.get(BYTES_VARIABLE, "").strip()
     if not text:
@@ -127,23 +125,23 @@ def bytes_max() -> int:
 
 
 def old_count() -> int:
-    """Returns how many old logs are kept.
+    """Return the number of rotated logs to keep.
 
     Raises:
-        ConfigError: The variable names no number.
+        ConfigError: DLEDGER_LOG_OLD is invalid.
     """
     text = os.environ.get(OLD_VARIABLE, "").strip() or "1"
     if not text.isdecimal() or not 1 <= int(text) <= _OLD_MAX:
-        raise ConfigError(OLD_VARIABLE, text, f"must lie in 1..{_OLD_MAX}")
+        raise ConfigError(OLD_VARIABLE, text, f"must be between 1 and {_OLD_MAX}")
     return int(text)
 
 
 def put_aside(path: Path) -> None:
-    """Makes a log that is too large the newest of the old ones; does nothing if it is not.
+    """Rotate a log file if it exceeds the size limit.
 
     Raises:
-        OSError: It cannot be moved.
-        ConfigError: As `bytes_max` and `old_count`.
+        OSError: A file cannot be renamed.
+        ConfigError: See `bytes_max` and `old_count`.
     """
     if path.stat().st_size > bytes_max():
         for number in range(old_count(), 1, -1):
@@ -156,20 +154,20 @@ class TextFormatter(logging.Formatter):
     """One escaped line per record. Traceback lines are indented, so none can pass for a record."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        """Returns the record's first line."""
+        """Return the record's first line."""
         return escape_line(super().formatMessage(record))
 
     def format(self, record: logging.LogRecord) -> str:
-        """Returns the record with its traceback, if any."""
+        """Return the record with its traceback, if any."""
         first, *traceback = super().format(record).split("\n")
         return "\n  ".join([first, *map(escape_line, traceback)])
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line: time (UTC), level, logger, message, and the traceback if any."""
+    """One JSON object per line: time (UTC), level, logger, message and any traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Returns a record as a line."""
+        """Return a record as a line."""
         at = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
         content = {
             "time": at.isoformat(timespec="milliseconds"),
@@ -183,7 +181,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class LogFileHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """Logs to standard error, which is a file of this name."""
+    """Handler for standard error that rotates the file it is redirected to."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -191,15 +189,15 @@ class LogFileHandler(logging.StreamHandler):  # type: ignore[type-arg]
         self._bytes_max = bytes_max()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Writes a line, then sees to the size of the file."""
+        """Write a record, then rotate the file if it is too large."""
         super().emit(record)
         if os.fstat(_OUTPUTS[-1]).st_size > self._bytes_max:
-            with suppress(OSError):  # a full log is better than none
+            with suppress(OSError):  # keep logging to the oversized file
                 self._begin_anew()
 
     def _begin_anew(self) -> None:
         if not os.path.samestat(self._path.stat(), os.fstat(_OUTPUTS[-1])):
-            return  # somebody else has moved it, and looks after it
+            return  # an external tool has rotated the file
         put_aside(self._path)
         with open_private(self._path, "ab") as fresh:
             for output in _OUTPUTS:

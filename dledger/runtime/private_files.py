@@ -1,11 +1,11 @@
-"""Files and folders that only their owner can read, whatever the umask.
+"""Creation of files and directories that only their owner can read, regardless of the umask.
 
-What a server keeps holds messages, names of topics and users, and how far somebody has read. So
-the product makes its files here, with their mode from the first byte. The umask stays as it is: it
-belongs to all threads of a process, which may be an application or its tests.
+Server data includes messages, topic and user names, and consumer offsets, so files are created with
+restricted permissions. The umask is not changed, because it is shared by all threads of the
+process, which may be an application or its tests.
 
-Folders that exist are left alone. Whoever has opened one to a group, as an administrator, systemd
-or Kubernetes do, lets it in up to there; what is made inside is private.
+Existing directories keep their mode. An administrator, systemd or Kubernetes may have granted a
+group access to one; new files inside it are still private.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 PRIVATE: Final = 0o600
-PUBLIC: Final = 0o644  # certificates, and plans, which only name the files with secrets
+PUBLIC: Final = 0o644  # for certificates and cluster plans, which contain no secrets
 _FOLDER: Final = 0o700
 _OTHERS: Final = 0o007
 _ALL_BUT_OWNER: Final = 0o077
 
 
 def make_folder(path: Path, *, exist_ok: bool = True) -> None:
-    """Creates a folder, and those above it that are missing.
+    """Create a private directory and any missing parents.
 
     Raises:
-        OSError: It cannot be made.
+        OSError: A directory cannot be created.
     """
     try:
         path.mkdir(_FOLDER, exist_ok=exist_ok)
@@ -41,32 +41,32 @@ def make_folder(path: Path, *, exist_ok: bool = True) -> None:
 
 
 def open_private(path: Path, mode: str, *, encoding: str | None = None) -> IO[Any]:
-    """Opens a file to write to; takes it from others if it was open to everybody.
+    """Open a file for writing, and make it private if other users have access.
 
-    That was an umask's doing. One that only a group may read was opened to it on purpose: a log,
-    say, by the program that rotates logs.
+    World access is assumed to come from a umask. Group-only access is kept, because it is
+    deliberate: logrotate sets it, for example.
 
     Raises:
-        OSError: It cannot be opened.
+        OSError: The file cannot be opened.
     """
     return open(path, mode, encoding=encoding, opener=_open)
 
 
 def write_file(path: Path, content: bytes, mode: int = PRIVATE) -> None:
-    """Writes a file. Not durable, and others may see a part of it: for that is `write_whole`.
+    """Write a file, neither atomically nor durably. See `write_atomic`.
 
     Raises:
-        OSError: It cannot be written.
+        OSError: The file cannot be written.
     """
     with open(path, "wb", opener=_open if mode == PRIVATE else partial(os.open, mode=mode)) as file:
         file.write(content)
 
 
 def write_whole(path: Path, content: bytes, mode: int = PRIVATE) -> None:
-    """Writes a file that others see as it was, or whole; from the first byte with its mode.
+    """Replace a file atomically. The mode is set before any content is written.
 
     Raises:
-        OSError: It cannot be written; the old one stays.
+        OSError: The file cannot be written. The old file is unchanged.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     temporary.unlink(missing_ok=True)
@@ -74,7 +74,8 @@ def write_whole(path: Path, content: bytes, mode: int = PRIVATE) -> None:
     try:
         with open(descriptor, "wb") as file:
             if mode != PRIVATE:
-                os.fchmod(descriptor, mode)  # whatever the umask: the servers' user has to read it
+                # ignore the umask: the server's user must be able to read it
+                os.fchmod(descriptor, mode)
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
@@ -85,12 +86,12 @@ def write_whole(path: Path, content: bytes, mode: int = PRIVATE) -> None:
 
 
 def is_secret(path: Path) -> bool:
-    """Whether nobody else can read a file with a secret.
+    """Return whether a file's permissions are strict enough for a secret.
 
-    One of root's may be open to a group: that is how Kubernetes hands secrets to a service.
+    A file owned by root may be group-readable, which is how Kubernetes mounts secrets.
 
     Raises:
-        OSError: There is no such file.
+        OSError: The file does not exist.
     """
     if os.name != "posix":
         return True
@@ -100,9 +101,9 @@ def is_secret(path: Path) -> bool:
 
 
 def narrow(paths: Iterable[Path]) -> None:
-    """Takes files and folders, with all that is in them, from everybody but their owner.
+    """Recursively remove group and world permissions, for data written by earlier versions.
 
-    For data of earlier versions. What belongs to somebody else stays as it is, as do links.
+    Symbolic links and files of other users are skipped.
     """
     for path in paths:
         _take(path, _ALL_BUT_OWNER)
@@ -112,9 +113,9 @@ def narrow(paths: Iterable[Path]) -> None:
 
 
 def hand_over(path: Path) -> None:
-    """Gives what root has made in somebody's folder to him, with all that is in it.
+    """If running as root, recursively give `path` the owner of its parent directory.
 
-    Root prepares data; a service, which is another user, has to go on with it.
+    This lets a service user take over data that root has prepared.
     """
     if os.geteuid() != 0:
         return
@@ -127,15 +128,16 @@ def hand_over(path: Path) -> None:
 
 
 def close_to_others(folder: Path) -> None:
-    """Takes a folder of ours from everybody but its owner and its group.
+    """Remove world permissions from a directory.
 
-    Earlier versions made it as the umask said; the group may have been let in on purpose.
+    Earlier versions created it according to the umask. Group access is kept, as it may be
+    deliberate.
     """
     _take(folder, _OTHERS)
 
 
 def _take(path: Path, bits: int) -> None:
-    with contextlib.suppress(OSError):  # not ours, gone meanwhile, or on a disk without modes
+    with contextlib.suppress(OSError):  # not ours, deleted, or no permission support
         mode = path.lstat().st_mode
         if mode & bits and not stat.S_ISLNK(mode):
             path.chmod(stat.S_IMODE(mode) & ~bits)

@@ -1,7 +1,7 @@
-"""What a server has to say to systemd: that it is ready, that it lives, and lines for the journal.
+"""systemd integration: readiness and watchdog notifications, and journal formatting.
 
-Without systemd, which names itself in the environment, all of this does nothing. The protocol is
-that of sd_notify(3): texts to a datagram socket.
+Notifications are datagrams as in sd_notify(3). Everything here is a no-op unless systemd's
+environment variables are set.
 """
 
 from __future__ import annotations
@@ -21,20 +21,16 @@ JOURNAL_VARIABLE = "JOURNAL_STREAM"
 
 REPORT_S = 5.0
 _STANDARD_ERROR = 2
-# As syslog numbers them; the journal takes them from the beginning of a line.
+# Syslog priorities, which the journal reads from a line prefix.
 _PRIORITIES = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
 _DEBUG_PRIORITY = 7
 
 
 class ServiceManager:
-    """Tells systemd about this process."""
+    """Sender of sd_notify messages."""
 
     def __init__(self, environ: Mapping[str, str] | None = None) -> None:
-        """Reads who wants to know, and how often.
-
-        Args:
-            environ: That of the process if None.
-        """
+        """Read the socket and watchdog interval from `environ`, by default `os.environ`."""
         environ = os.environ if environ is None else environ
         address = environ.get(NOTIFY_VARIABLE, "")
         self._address = "\0" + address[1:] if address.startswith("@") else address
@@ -43,17 +39,17 @@ class ServiceManager:
         self._watchdog_s = int(interval) / 1e6 if interval.isdigit() and is_meant else 0.0
 
     def ready(self) -> None:
-        """Says that the server serves."""
+        """Report that the server is ready."""
         self._tell("READY=1")
 
     def stopping(self) -> None:
-        """Says that the server has begun to stop."""
+        """Report that the server is shutting down."""
         self._tell("STOPPING=1")
 
     async def report(self, describe: Callable[[], str]) -> None:
-        """Gives signs of life, and says what the server does, for ever.
+        """Send watchdog pings and status updates until cancelled.
 
-        Signs come from the event loop: when that is stuck, systemd starts the server anew.
+        The pings come from the event loop, so systemd restarts a server whose loop is stuck.
 
         Args:
             describe: Returns a line for `systemctl status`.
@@ -65,29 +61,29 @@ class ServiceManager:
     def _tell(self, *lines: str) -> None:
         if not self._address:
             return
-        # A server works on if nobody listens.
+        # A failed notification must not stop the server.
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)
             sender.sendto("\n".join(lines).encode(), self._address)
 
 
 class JournalFormatter(TextFormatter):
-    """Lines as the journal wants them: with a priority, without the time, which it notes itself."""
+    """Journal format: a priority prefix, and no timestamp since the journal adds its own."""
 
     def __init__(self, lines: logging.Formatter | None = None) -> None:
-        """Takes what makes the lines, if they are to be others than usual."""
+        """Create a formatter. `lines` overrides the default text format."""
         super().__init__("%(name)s %(message)s")
         self._lines = lines
 
     def format(self, record: logging.LogRecord) -> str:
-        """Returns a record, each of its lines with the priority."""
+        """Format a record, prefixing each line with its priority."""
         priority = _PRIORITIES.get(record.levelno, _DEBUG_PRIORITY)
         text = super().format(record) if self._lines is None else self._lines.format(record)
         return "\n".join(f"<{priority}>{line}" for line in text.splitlines())
 
 
 def log_to_journal() -> bool:
-    """Lets this process's log handlers write for the journal, if standard error leads there."""
+    """Switch to the journal format if standard error is the journal. Return whether it is."""
     found = os.fstat(_STANDARD_ERROR)
     if os.environ.get(JOURNAL_VARIABLE) != f"{found.st_dev}:{found.st_ino}":
         return False

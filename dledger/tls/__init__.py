@@ -1,7 +1,7 @@
-"""TLS on every port: certificates, who is let in, and how a connection becomes private.
+"""TLS for all ports, and admission of new connections.
 
-`config` is what people set, `contexts` what `ssl` needs of it, read again when files change.
-`layer` makes TLS on any transport of any loop. `entrance` stands before a server's ports, `dialing`
-before a client's connections; `failures` says what went wrong and what to do. `making` makes
-certificates, and is the only module that needs `cryptography`.
+`config` defines the settings, and `contexts` turns them into `ssl` contexts that reload when files
+change. `stream` implements TLS over any asyncio transport. `acceptor` handles incoming connections
+and `connector` outgoing ones. `diagnostics` explains handshake failures. Only `certificates` and
+`pem` need the `cryptography` package.
 """

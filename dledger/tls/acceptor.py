@@ -1,9 +1,10 @@
-"""What every connection to a server goes through before the port's own protocol.
+"""First stage of every incoming connection: PROXY header, TLS detection and handshake.
 
-The first byte tells a TLS client from one that speaks plain text: no protocol of ours begins with
-it. Whoever speaks plain text is handed over at once, with its own transport, so that nothing stays
-on its way; for the others a `TlsLayer` does the talking. Until then they are strangers, whose
-number, time and handshakes are bounded. A balancer's connection says before all else whose it is.
+The first byte distinguishes TLS from plaintext, because no supported protocol starts with 0x16. A
+plaintext connection is passed to the port's protocol with its original transport, so it has no
+further overhead. A TLS connection is wrapped in a `TlsLayer`. Until then the connection is pending,
+and subject to limits on count, duration and handshake rate. Connections from load balancers must
+start with a PROXY header.
 """
 
 from __future__ import annotations
@@ -30,23 +31,23 @@ from dledger.tls.stream import MakeProtocol, TlsLayer
 
 logger = logging.getLogger(__name__)
 
-_TLS_RECORD = 0x16  # a handshake; as the length of a remoting frame it would be 369 MB
+_TLS_RECORD = 0x16  # handshake record type; as a remoting frame length it would mean 369 MB
 _SAID_AGAIN_S = 60.0
 _SAID_MAX = 1000
 
 
 class Stranger(Protocol):
-    """A connection that has not shown yet that it is anybody's."""
+    """A connection that has not completed its handshake or first request."""
 
-    port: str  # what the port is for that it came to
+    port: str  # name of the port that accepted it
 
     def abort(self) -> None:
-        """Ends it, as it has to make room or the server stops."""
+        """Abort the connection, on eviction or shutdown."""
         ...
 
 
 class Entrance:
-    """Stands before the ports of one server. Belongs to the loop that it is used on."""
+    """Acceptor for all ports of one server. Use on one event loop."""
 
     def __init__(
         self,
@@ -57,23 +58,23 @@ class Entrance:
         limits: StrangerLimits | None = None,
         balancers: Iterable[str] = (),
     ) -> None:
-        """Opens nothing yet.
+        """Create an acceptor.
 
         Args:
-            tls: What the server's configuration says.
-            directory: Where a certificate is kept that the server makes itself; None: nowhere.
-            names: Hosts under which clients know this server, for that certificate.
-            limits: For connections of strangers.
-            balancers: Addresses and networks from which connections begin with a PROXY header.
+            tls: The server's TLS settings.
+            directory: Where to store a self-signed certificate. With None it is not stored.
+            names: Host names for the self-signed certificate.
+            limits: Limits on pending connections.
+            balancers: Addresses and networks whose connections start with a PROXY header.
 
         Raises:
-            ConfigError: A balancer's address is none.
+            ConfigError: A load balancer address is invalid.
         """
         self._tls = tls
         self._own = OwnCertificate(directory, names)
         self.strangers: Strangers[Stranger] = Strangers(limits or StrangerLimits())
         self._balancers = Balancers(balancers)
-        # By port and outcome: `done`, or a `Cause`.
+        # Keyed by port and outcome, which is `done` or a `Cause` value.
         self.handshakes: Counter[tuple[str, str]] = Counter()
         self._said: dict[tuple[str, str, Cause], float] = {}
         self.expiry = ExpiryWatch(tls)
@@ -88,22 +89,22 @@ class Entrance:
         is_balanced: bool = True,
         asks_itself: bool = False,
     ) -> MakeProtocol:
-        """Returns what to give `create_server` instead of a factory of protocols.
+        """Wrap a protocol factory for `create_server`.
 
         Args:
-            make: Makes the port's own protocol, which is an `asyncio.Protocol`. It gets a
-                transport as ever: the socket's own, or a `TlsLayer` (`get_extra_info` has
-                `ssl_object` and `peercert` then).
-            port: What the port is for, for logs and metrics: `remoting`, `grpc`, …
-            protocols: Spoken there, for clients that ask (ALPN).
-            make_refusal: Makes a protocol that tells plain text clients that only TLS is taken;
-                by default they are cut off.
-            is_balanced: Whether balancers bring clients here, or only look for themselves.
-            asks_itself: Whether the port's protocol sees to it that a certificate was shown where
-                that is required, as it lets some in without.
+            make: Factory of the port's `asyncio.Protocol`. The protocol gets the socket's transport
+                or a `TlsLayer`, whose `get_extra_info` provides `ssl_object` and `peercert`.
+            port: Port name for logs and metrics, such as `remoting` or `grpc`.
+            protocols: ALPN protocols to offer.
+            make_rejection: Factory of a protocol that tells plaintext clients that TLS is required.
+                By default they are disconnected.
+            is_balanced: Whether load balancers forward clients to this port, and thus send PROXY
+                headers.
+            checks_certificates: Whether the port's protocol enforces required client certificates
+                itself, because it exempts some requests.
 
         Raises:
-            ConfigError: The certificate or another file cannot be used.
+            ConfigError: A certificate, key or CA file cannot be used.
         """
         tls = self._tls
         balancers = self._balancers if is_balanced else Balancers()
@@ -118,29 +119,29 @@ class Entrance:
         return lambda: _Newcomer(door)
 
     def protect_raft(self, make: MakeProtocol) -> MakeProtocol:
-        """Does the same for the port on which replicas talk: both sides show certificates.
+        """Wrap the protocol factory of the Raft port, which uses mutual TLS.
 
         Raises:
-            ConfigError: The certificate or another file cannot be used.
+            ConfigError: A certificate, key or CA file cannot be used.
         """
         mode = self._tls.raft_mode
         if mode == "disabled":
-            return make  # it bounds its strangers itself
+            return make  # the Raft transport limits its own pending connections
         certificates = _Certificates(self._tls, self._own, "required", ())
         door = _Door(self, "raft", make, None, certificates, Balancers(), mode)
         return lambda: _Newcomer(door)
 
     async def send_away(self, port: str) -> None:
-        """Closes the connections of a port's strangers, once it listens no more."""
+        """Abort a port's pending connections. Call after closing its listener."""
         for stranger in [one for one in self.strangers if one.port == port]:
             stranger.abort()
-        await asyncio.sleep(0)  # transports close their sockets at the loop's next turn
+        await asyncio.sleep(0)  # transports close their sockets in the next loop iteration
 
     def note(self, port: str, peer: tuple[str, int], error: HandshakeError | None) -> None:
-        """Counts a handshake, and logs a refusal: once a minute for each host and cause."""
+        """Count a handshake. Warn of a failure at most once a minute per port, host and cause."""
         self.handshakes[port, "done" if error is None else error.cause.value] += 1
         if error is None:
-            if port != "raft":  # it has the same certificate, and an entrance of its own
+            if port != "raft":  # the Raft port has its own acceptor with the same certificate
                 self.expiry.look()
             return
         now = asyncio.get_running_loop().time()
@@ -154,7 +155,7 @@ class Entrance:
         logger.log(level, "%s connection refused: %s %s", port, join_address(*peer), error)
 
     def metrics(self) -> Iterator[bytes]:
-        """Yields the counts of handshakes in Prometheus' text form."""
+        """Yield the handshake counters in the Prometheus text format."""
         name = "dledger_tls_handshakes_total"
         lines = [
             f"# HELP {name} TLS handshakes, and connections that were refused.",
@@ -169,7 +170,7 @@ class Entrance:
 
 
 class _Certificates:
-    """What a port shows to those who want TLS."""
+    """Provider of a port's TLS context."""
 
     def __init__(
         self,
@@ -193,33 +194,33 @@ class _Certificates:
             self._renewed = Renewed(partial(self._make, tls.certificate), files)
 
     def context(self) -> ssl.SSLContext | None:
-        """Returns the context for the next handshake; None: it has to be made first."""
+        """Return the context for the next handshake, or None if `make_own` must run first."""
         return self._made if self._renewed is None else self._renewed.context()
 
     async def make_own(self) -> ssl.SSLContext:
-        """Returns a context with a certificate that nobody gave us.
+        """Create and return a context with a self-signed certificate.
 
         Raises:
-            DLedgerError: It cannot be made.
+            DLedgerError: The certificate cannot be created.
         """
         self._made = await self._own.context(self._make)
         return self._made
 
 
 class _Door(NamedTuple):
-    """One port, and what is behind it."""
+    """Settings and protocol factories of one port."""
 
     entrance: Entrance
     port: str
     make: MakeProtocol
     make_refusal: MakeProtocol | None
-    certificates: _Certificates | None  # None: TLS is nothing special here
+    certificates: _Certificates | None  # None if TLS is disabled
     balancers: Balancers
     mode: Mode
 
 
 class _Newcomer(asyncio.Protocol):
-    """A connection of which nothing is known but its address."""
+    """Initial protocol of a connection. It reads the PROXY header and detects TLS."""
 
     def __init__(self, door: _Door) -> None:
         self.port = door.port
@@ -229,10 +230,10 @@ class _Newcomer(asyncio.Protocol):
         self._transport: Any = None
         self._timer: asyncio.TimerHandle | None = None
         self._making: asyncio.Task[None] | None = None
-        self._header: bytes | None = None  # as far as it has come; None: there is none to come
+        self._header: bytes | None = None  # partial PROXY header; None if none is expected
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Joins the strangers; the oldest of them may have to go."""
+        """Register as a pending connection, which may evict an older one."""
         self._transport = transport
         peer = transport.get_extra_info("peername")
         if isinstance(peer, (tuple, list)) and len(peer) >= 2:
@@ -245,7 +246,7 @@ class _Newcomer(asyncio.Protocol):
         self._come()
 
     def data_received(self, data: bytes) -> None:
-        """Looks at the first byte, which may come after a balancer's header."""
+        """Choose TLS or plaintext from the first byte after any PROXY header."""
         if self._header is not None:
             data = self._take_header(self._header + data)
             if not data:
@@ -263,7 +264,7 @@ class _Newcomer(asyncio.Protocol):
         elif door.mode != "enforcing":
             self._hand_over(door.make(), data)
         else:
-            text = "speaks plain text, but only TLS is taken here (tls.mode = enforcing)"
+            text = "speaks plain text, but this server requires TLS (tls.mode = enforcing)"
             self._report(HandshakeError(Cause.PLAIN, text))
             if door.make_refusal is None:
                 self._transport.close()
@@ -271,13 +272,13 @@ class _Newcomer(asyncio.Protocol):
                 self._hand_over(door.make_refusal(), data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Leaves without having said anything that counts."""
+        """Unregister and cancel a delayed handshake."""
         self._leave()
         if self._making is not None:
             self._making.cancel()
 
     def abort(self) -> None:
-        """Ends the connection."""
+        """Abort the connection."""
         self._leave()
         self._transport.abort()
 
@@ -287,12 +288,12 @@ class _Newcomer(asyncio.Protocol):
             gone.abort()
 
     def _take_header(self, data: bytes) -> bytes:
-        """Takes whose connection this is; returns what follows the header."""
+        """Parse the PROXY header, adopt its client address and return the remaining bytes."""
         self._header = data
         try:
             header = read_header(data)
         except ProtocolError as error:
-            text = f"is among the balancers of this server, and {error}"
+            text = f"is configured as a load balancer of this server, but {error}"
             self._report(HandshakeError(Cause.HEADER, text))
             self.abort()
             return b""
@@ -307,7 +308,7 @@ class _Newcomer(asyncio.Protocol):
         return data[header.size :]
 
     def _hand_over(self, protocol: Any, data: bytes) -> None:
-        """Gives the connection to the protocol that goes on with it."""
+        """Switch the transport to `protocol` and replay the bytes already read."""
         self._leave()
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)
@@ -322,7 +323,7 @@ class _Newcomer(asyncio.Protocol):
         try:
             context = certificates.context() or await certificates.make_own()
         except DLedgerError as error:
-            self._report(HandshakeError(Cause.OTHER, f"wants TLS, but {error}"))
+            self._report(HandshakeError(Cause.OTHER, f"requests TLS, but {error}"))
             self.abort()
             return
         self._making = None
@@ -335,7 +336,7 @@ class _Newcomer(asyncio.Protocol):
         layer = TlsLayer(
             context, door.make, self._on_handshake, timeout_s=timeout_s, on_gone=self._leave
         )
-        # Among the strangers until it is let in or gone; the layer's deadline holds from here on.
+        # The connection stays pending during the handshake, which has its own timeout.
         self._stop_waiting()
         self._transport.set_protocol(layer)
         layer.connection_made(self._transport)

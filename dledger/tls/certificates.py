@@ -1,7 +1,7 @@
-"""Makes certificates: of an authority, of servers, of clients, and the one that nobody has signed.
+"""Generation of CA, server, client and self-signed certificates.
 
-Keys are on the curve P-256: every client of the last ten years knows it, a signature takes a tenth
-of RSA's time, and a key is made at once.
+Keys use the P-256 curve. Every client of the last ten years supports it, signing takes a tenth of
+RSA's time, and key generation is instant.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class Issued:
 
     @property
     def pem(self) -> bytes:
-        """Both in one: a file that is replaced whole never holds a key of another certificate."""
+        """Certificate and key together, so that replacing one file updates both atomically."""
         return self.certificate + self.key
 
 
 def make_authority(name: str, *, days: float = AUTHORITY_DAYS) -> Issued:
-    """Returns an authority that signs the certificates of one cluster."""
+    """Create the CA of a cluster."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(name)
     builder = _builder(subject, subject, key.public_key(), key.public_key(), days)
@@ -56,17 +56,17 @@ def make_certificate(
     *,
     days: float = CERTIFICATE_DAYS,
 ) -> Issued:
-    """Returns a certificate of a server, or of a client.
+    """Create a server or client certificate.
 
     Args:
-        authority: Who signs it; None: nobody but itself.
-        name: Whose it is, for people.
-        hosts: Names and addresses under which a server is reached. A client has none, and cannot
-            pass for a server.
-        days: How long it holds.
+        authority: The signing CA, or None for a self-signed certificate.
+        name: Common name of the subject.
+        hosts: The server's host names and addresses. Without any, the certificate is valid only for
+            client authentication.
+        days: Validity period.
 
     Raises:
-        ConfigError: A host is neither a name nor an address, or `authority` is none.
+        ConfigError: A host is neither a DNS name nor an IP address, or `authority` is invalid.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     subject, issuer, signer = _subject(name), _subject(name), key
@@ -87,7 +87,7 @@ def make_certificate(
 
 
 def self_signed(names: Sequence[str]) -> bytes:
-    """Returns a certificate with its key in PEM that proves nothing, for this machine's names."""
+    """Return a self-signed certificate and key in PEM, for `names` and this machine's names."""
     own = socket.gethostname()
     usable = [name for name in (*names, own) if _DNS_NAME.fullmatch(name) or numeric_address(name)]
     hosts = ["localhost", "127.0.0.1", "::1", *usable]
@@ -139,7 +139,7 @@ def _signer(authority: Issued) -> tuple[x509.Name, ec.EllipticCurvePrivateKey]:
     except (ValueError, TypeError) as error:
         raise ConfigError("authority", None, f"cannot be read: {error}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        rule = "must have a key on an elliptic curve, as `dledger cert create` makes it"
+        rule = "must have an elliptic-curve key, as created by `dledger cert create`"
         raise ConfigError("authority", None, rule)
     if key.public_key() != certificate.public_key():
         raise ConfigError("authority", None, "has a key that does not belong to its certificate")
@@ -169,5 +169,5 @@ def _general_name(host: str) -> x509.GeneralName:
     if address is not None:
         return x509.IPAddress(address)
     if not _DNS_NAME.fullmatch(host):
-        raise ConfigError("host", host, "must be a name in letters of ASCII, or an address")
+        raise ConfigError("host", host, "must be an ASCII host name or an IP address")
     return x509.DNSName(host)

@@ -1,4 +1,4 @@
-"""What people set of TLS: the section `[tls]` of servers, and `tls=` of clients."""
+"""TLS settings: the `[tls]` section of servers and the `tls=` argument of clients."""
 
 from __future__ import annotations
 
@@ -18,23 +18,26 @@ _TRUE, _FALSE = frozenset({"1", "true", "yes", "on"}), frozenset({"", "0", "fals
 
 @dataclass(frozen=True, kw_only=True)
 class TlsSection:
-    """TLS on every port, on the Raft port only with a `ca`: see [security](security.md). Files are
-    read again when they change.
+    """TLS settings for all ports.
+
+    The Raft port uses TLS only if `ca` is set. Files are reloaded when they change. See
+    [security](security.md).
 
     Attributes:
         mode: `disabled`: plain text only. `permissive`: TLS and plain text on the same port.
             `enforcing`: TLS only.
-        certificate: PEM file with this server's certificate, followed by intermediate ones. By
-            default the server makes its own, which RocketMQ's Java clients and its Go client 5.x
-            accept and ours refuse, unless `verify` is off.
-        key: PEM file with the certificate's key, if it is not in the same file.
-        ca: PEM file with the cluster's certificate authorities. With it, this server uses TLS to
-            other replicas and nameservers and checks their certificates; only `enforcing` rules out
-            plain text.
-        client_certificates: Whether clients that use TLS may or must show a certificate of `ca`.
-        raft: As `mode`, for the Raft port, where with TLS both sides must show a certificate of
-            `ca`; only `enforcing` keeps strangers out. By default `mode` if there is a `ca`,
-            otherwise `disabled`.
+        certificate: PEM file with this server's certificate, followed by any intermediate
+            certificates. By default the server generates a self-signed certificate. RocketMQ's Java
+            clients and its 5.x Go client accept it; dledger's clients reject it unless `verify` is
+            off.
+        key: PEM file with the private key, if it is not in the certificate file.
+        ca: PEM file with the cluster's CA certificates. If set, this server connects to other
+            replicas and nameservers with TLS and verifies their certificates. Only `enforcing`
+            rules out plain text.
+        client_certificates: Whether TLS clients may or must present a certificate signed by `ca`.
+        raft: Like `mode`, for the Raft port. With TLS, both sides must present a certificate signed
+            by `ca`. Only `enforcing` keeps out unauthenticated peers. Defaults to `mode` if `ca` is
+            set, otherwise to `disabled`.
     """
 
     mode: Literal["disabled", "permissive", "enforcing"] = "permissive"
@@ -48,26 +51,26 @@ class TlsSection:
         if self.key is not None and self.certificate is None:
             raise ConfigError("key", str(self.key), "needs the certificate that it belongs to")
         if self.ca is not None and self.certificate is None:
-            rule = "needs a certificate to show to the others; `dledger cert create` makes both"
+            rule = "needs a certificate to present to peers; `dledger cert create` creates both"
             raise ConfigError("ca", str(self.ca), rule)
         if self.client_certificates != "none" and self.ca is None:
-            rule = "needs ca: the authorities whose certificates are accepted"
+            rule = "needs ca to verify client certificates"
             raise ConfigError("client_certificates", self.client_certificates, rule)
         if self.raft not in (None, "disabled") and self.ca is None:
-            raise ConfigError("raft", self.raft, "needs ca, by which replicas check each other")
+            raise ConfigError("raft", self.raft, "needs ca to verify the other replicas")
 
     @property
     def raft_mode(self) -> Mode:
-        """What holds on the Raft port."""
+        """The effective mode of the Raft port."""
         if self.raft is not None:
             return self.raft
         return "disabled" if self.ca is None else self.mode
 
     def for_dialing(self, mode: Mode | None = None) -> TlsConfig | None:
-        """Returns how this server speaks to others; None: in plain text.
+        """Return the TLS settings for outgoing connections, or None for plaintext.
 
         Args:
-            mode: What holds for that kind of connection; `self.mode` by default.
+            mode: Mode for this kind of connection. Defaults to `self.mode`.
         """
         if self.ca is None or (mode or self.mode) == "disabled":
             return None
@@ -76,17 +79,16 @@ class TlsSection:
 
 @dataclass(frozen=True, kw_only=True)
 class TlsConfig:
-    """How a client speaks TLS. Files are read again when they change.
+    """TLS settings of a client. Files are reloaded when they change.
 
     Attributes:
-        ca: PEM file with the authorities to trust; by default those of the system.
-        certificate: PEM file with the client's own certificate, for servers that ask for one.
-        key: PEM file with its key; by default it is in the same file.
-        verify: Whether the server's certificate and its name are checked. `False` protects from
-            those who only listen, not from those who answer in the server's place.
-        plain_too: Go on in plain text with servers that have no certificate of `ca` yet: for the
-            time in which a cluster moves to TLS. Whoever stands between the two can bring that
-            about.
+        ca: PEM file with the CA certificates to trust. Defaults to the system's trust store.
+        certificate: PEM file with the client certificate, for servers that request one.
+        key: PEM file with the private key, if it is not in the certificate file.
+        verify: Whether to verify the server's certificate and host name. `False` protects against
+            eavesdropping, but not against impersonation of the server.
+        plain_too: Fall back to plain text with servers that have no certificate signed by `ca` yet.
+            Use only while migrating a cluster to TLS: a man in the middle can force the fallback.
     """
 
     ca: str | Path | None = None
@@ -99,22 +101,22 @@ class TlsConfig:
         if self.key is not None and self.certificate is None:
             raise ConfigError("key", str(self.key), "needs the certificate that it belongs to")
         if self.ca is not None and not self.verify:
-            raise ConfigError("ca", str(self.ca), "is of no use with verify = False")
+            raise ConfigError("ca", str(self.ca), "has no effect with verify = False")
 
 
 def client_tls(
     given: TlsConfig | bool | None = None, environ: Mapping[str, str] | None = None
 ) -> TlsConfig | None:
-    """Returns how a client speaks TLS; None: it speaks plain text.
+    """Resolve a client's TLS settings. Return None for plaintext.
 
     Args:
-        given: `True`: with the defaults. `None`: as the environment says: `DLEDGER_TLS` is `1`,
-            `permissive` (plain text too) or `unverified`; `DLEDGER_TLS_CA`,
-            `DLEDGER_TLS_CERTIFICATE` and `DLEDGER_TLS_KEY` name files, each of which means TLS too.
-        environ: The process's own by default.
+        given: `True` enables TLS with the defaults. `None` reads the environment: `DLEDGER_TLS` is
+            `1`, `permissive` (allow plaintext fallback) or `unverified`. `DLEDGER_TLS_CA`,
+            `DLEDGER_TLS_CERTIFICATE` and `DLEDGER_TLS_KEY` name files, and each also enables TLS.
+        environ: Defaults to `os.environ`.
 
     Raises:
-        ConfigError: What is said is contradictory.
+        ConfigError: The settings are invalid or contradictory.
     """
     environ = os.environ if environ is None else environ
     if isinstance(given, TlsConfig):

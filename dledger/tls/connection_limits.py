@@ -1,7 +1,7 @@
-"""What connections may take before anybody has shown who they are. Pure.
+"""Limits on pending connections, before their handshake or first request. No I/O.
 
-Bounds hold for each address, so that one stranger in a loop does not keep others out. An IPv6 host
-has 2^64 addresses for itself, and counts as one.
+Limits apply per source address, so that one client cannot lock out the others. An IPv6 /64 network
+counts as one source, since a single host can own it.
 """
 
 from __future__ import annotations
@@ -15,20 +15,22 @@ from dledger.errors import ConfigError
 
 T = TypeVar("T")
 
-_IDLE_SOURCES_MAX = 4096  # remembered for their rate alone
+_IDLE_SOURCES_MAX = 4096  # sources tracked only for their handshake rate
 
 
 @dataclass(frozen=True, kw_only=True)
 class StrangerLimits:
-    """Bounds before a connection's first whole request or handshake.
+    """Limits that apply until a connection completes its handshake or first request.
 
     Attributes:
-        connections_max: All strangers together. One more ends the oldest of whoever has most.
-        connections_per_address_max: Those of one address; one more ends its oldest.
-        handshakes_per_address_s: TLS handshakes that one address gets in a second, and at once;
-            further ones wait for their turn.
-        silent_s: A connection without a single byte is closed after this time.
-        handshake_s: A TLS handshake ends within this time, waiting for its turn included.
+        connections_max: Total pending connections. Beyond it, the oldest connection of the source
+            with the most is evicted.
+        connections_per_address_max: Pending connections per source. Beyond it, the source's oldest
+            is evicted.
+        handshakes_per_address_s: TLS handshakes per second per source, and also the burst size.
+            Further handshakes are delayed.
+        silent_s: Timeout for a connection that sends nothing.
+        handshake_s: Timeout for a TLS handshake, including any rate-limit delay.
     """
 
     connections_max: int = 4096
@@ -44,7 +46,7 @@ class StrangerLimits:
 
 
 def source_of(host: str) -> str:
-    """Returns what counts as one address: an IPv4 address, or the first half of an IPv6 one."""
+    """Return the source that a host counts as: its IPv4 address or its IPv6 /64 prefix."""
     if ":" not in host:
         return host
     try:
@@ -57,13 +59,13 @@ def source_of(host: str) -> str:
 
 
 class Strangers(Generic[T]):
-    """Who has come and is not known yet, the oldest first."""
+    """Pending connections by source, oldest first."""
 
     def __init__(self, limits: StrangerLimits) -> None:
         self.limits = limits
         self._sources: dict[str, dict[T, None]] = {}
         self._count = 0
-        # When a source would have used up its share if it went on at the allowed rate.
+        # Rate limiter state: when each source's handshakes so far are paid off at the allowed rate.
         self._busy_until_s: dict[str, float] = {}
 
     def __len__(self) -> int:
@@ -73,7 +75,7 @@ class Strangers(Generic[T]):
         return (who for of_source in self._sources.values() for who in of_source)
 
     def came(self, who: T, host: str) -> T | None:
-        """Notes a newcomer; returns who has to go for it, and counts no more from now on."""
+        """Add a connection. Return the evicted connection, if any, for the caller to abort."""
         gone: T | None = None
         source = source_of(host)
         of_source = self._sources.setdefault(source, {})
@@ -86,19 +88,14 @@ class Strangers(Generic[T]):
         return gone
 
     def left(self, who: T, host: str) -> None:
-        """Notes that somebody is known now, or gone. Whoever was dropped may say so again."""
+        """Remove a connection that was admitted or closed. Ignore unknown connections."""
         source = source_of(host)
         of_source = self._sources.get(source)
         if of_source is not None and who in of_source:
             self._remove(source, who)
 
     def handshake_wait_s(self, host: str, now_s: float) -> float:
-        """Returns how long a handshake has to wait for its turn, and counts it.
-
-        Args:
-            host: Where it comes from.
-            now_s: The time, by any clock that does not go back.
-        """
+        """Count a handshake from `host` and return its delay in seconds. `now_s` is monotonic."""
         rate = self.limits.handshakes_per_address_s
         source = source_of(host)
         until_s = max(self._busy_until_s.get(source, now_s), now_s) + 1 / rate

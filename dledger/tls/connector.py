@@ -1,4 +1,4 @@
-"""Connections to servers, private or in plain text."""
+"""Outgoing connections, with TLS or in plaintext."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ logger = logging.getLogger(__name__)
 
 
 class Dialer:
-    """Connects protocols that know nothing of TLS."""
+    """Connector that adds TLS transparently to any asyncio protocol."""
 
     def __init__(
         self, tls: TlsConfig | None = None, *, plain_after: Collection[Cause] = ()
     ) -> None:
-        """Reads the files.
+        """Load the TLS files.
 
         Args:
-            tls: How to speak TLS; None: in plain text.
-            plain_after: Go on in plain text where TLS fails for these: while a cluster moves.
-                Whoever stands between the two can bring that about.
+            tls: TLS settings, or None for plaintext.
+            plain_after: Handshake failures after which to fall back to plaintext, for a migration
+                to TLS. A man in the middle can force the fallback.
 
         Raises:
             ConfigError: A file cannot be used.
@@ -44,25 +44,25 @@ class Dialer:
 
     @property
     def speaks_tls(self) -> bool:
-        """Whether TLS is tried."""
+        """Whether TLS is attempted."""
         return self._renewed is not None
 
     async def connect(
         self, make: Callable[[], P], host: str, port: int
     ) -> tuple[asyncio.Transport, P]:
-        """Connects, and returns transport and protocol once both ends agree.
+        """Connect, and return the transport and protocol after any handshake.
 
         Args:
-            make: Makes the protocol, which hears of the connection when it is private.
-            host: Where to connect, and whom the certificate has to name.
-            port: Its port.
+            make: Protocol factory. With TLS, it is called after the handshake.
+            host: Host to connect to. The server's certificate must match it.
+            port: Port to connect to.
 
         Raises:
-            OSError: Nobody takes connections there.
-            HandshakeError: Somebody does, but TLS does not come about.
+            OSError: The TCP connection failed.
+            HandshakeError: The TLS handshake failed.
 
         Concurrency:
-            Safe to cancel. There is no timeout but the handshake's own.
+            Safe to cancel. Only the handshake has a timeout.
         """
         if self._renewed is not None:
             try:
@@ -71,7 +71,9 @@ class Dialer:
                 if error.cause not in self._plain_after:
                     raise
                 if error.cause not in NO_TLS_YET:
-                    logger.warning("plain text with %s:%d, as it %s", host, port, error)
+                    logger.warning(
+                        "falling back to plain text with %s:%d, because it %s", host, port, error
+                    )
         return await connect_to(make, host, port)
 
     async def _connect(

@@ -1,4 +1,4 @@
-"""What `ssl` needs, made from files and made anew when they change."""
+"""Creation of `ssl` contexts from files, and reloading when the files change."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def server_context(
     client_certificates: ClientCertificates = "none",
     protocols: Sequence[str] = (),
 ) -> ssl.SSLContext:
-    """Returns the context of a port.
+    """Create the context of a server port.
 
     Args:
         certificate, key, ca, client_certificates: As in `TlsSection`.
-        protocols: What is spoken there, for clients that ask (ALPN), like `h2`.
+        protocols: ALPN protocols to offer, such as `h2`.
 
     Raises:
-        ConfigError: A file cannot be used; the text says why.
+        ConfigError: A file cannot be used.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _harden(context)
@@ -53,10 +53,10 @@ def server_context(
 
 
 def client_context(tls: TlsConfig, protocols: Sequence[str] = ()) -> ssl.SSLContext:
-    """Returns the context of connections to servers.
+    """Create the context for outgoing connections.
 
     Raises:
-        ConfigError: A file cannot be used; the text says why.
+        ConfigError: A file cannot be used.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _harden(context)
@@ -75,17 +75,16 @@ def client_context(tls: TlsConfig, protocols: Sequence[str] = ()) -> ssl.SSLCont
 
 
 class Renewed:
-    """A context made from files, and made anew when they have changed.
+    """An `ssl` context that is rebuilt when its files change.
 
-    Files are looked at whenever the context is asked for, which is at each handshake: a few
-    microseconds. While the new ones cannot be used, half written for example, the old context
-    stays, and one WARNING says so.
+    The files are checked at each handshake, which takes a few microseconds. While the new files are
+    unusable, for example half written, the old context stays in use and one warning is logged.
     """
 
     def __init__(
         self, make: Callable[[], ssl.SSLContext], files: Sequence[str | Path | None]
     ) -> None:
-        """Makes the first context.
+        """Create the initial context.
 
         Raises:
             ConfigError: A file cannot be used.
@@ -97,14 +96,16 @@ class Renewed:
         self._is_failing = False
 
     def context(self) -> ssl.SSLContext:
-        """Returns the newest context that could be made."""
+        """Return the most recent valid context."""
         seen = self._look()
         if seen != self._seen or self._is_failing:
             try:
                 self._context = self._make()
             except ConfigError as error:
                 if not self._is_failing:
-                    logger.warning("new certificates cannot be used, the old ones stay: %s", error)
+                    logger.warning(
+                        "cannot use the new certificates, keeping the old ones: %s", error
+                    )
                 self._is_failing = True
             else:
                 logger.info("certificates renewed: %s", ", ".join(map(str, self._files)))
@@ -113,7 +114,7 @@ class Renewed:
         return self._context
 
     def _look(self) -> list[tuple[int, int, int] | None]:
-        """Returns what changes whenever a file is written or replaced."""
+        """Return the inode, size and modification time of each file."""
         found: list[tuple[int, int, int] | None] = []
         for file in self._files:
             try:
@@ -126,9 +127,9 @@ class Renewed:
 
 
 def _harden(context: ssl.SSLContext) -> None:
-    """Leaves out what Python's defaults still allow for the sake of the old."""
+    """Disable the legacy protocol versions and ciphers that Python's defaults allow."""
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # Of TLS 1.2: keys that nobody can find out later, ciphers that notice a change.
+    # For TLS 1.2, allow only forward-secret AEAD ciphers.
     context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")
 
 
@@ -142,7 +143,7 @@ def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | No
         if error.reason == "KEY_VALUES_MISMATCH":
             rule = f"does not belong to the certificate {certificate}"
             raise ConfigError("tls.key", str(key or certificate), rule) from error
-        rule = "must hold a certificate and its key in PEM, or the key must be named"
+        rule = "must contain a certificate and its key in PEM, unless the key is set separately"
         raise ConfigError("tls.certificate", str(certificate), rule) from error
     except OSError as error:
         missing = next((p for p in (certificate, key) if p and not os.access(p, os.R_OK)), None)
@@ -153,20 +154,20 @@ def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
     try:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
-        rule = "must hold certificates of authorities in PEM"
+        rule = "must contain CA certificates in PEM"
         raise ConfigError("tls.ca", str(ca), rule) from error
     except OSError as error:
         raise _unreadable("tls.ca", ca, error) from error
     if not context.cert_store_stats()["x509_ca"] and not _trusts_itself(ca):
-        rule = "is a server's certificate: name that of its authority, ca.pem of `dledger cert`"
+        rule = "is a server's certificate: use its CA's certificate (ca.pem from `dledger cert`)"
         raise ConfigError("tls.ca", str(ca), rule)
 
 
 def _trusts_itself(file: Path) -> bool:
-    """Whether a certificate was signed by its own key, so that it can be trusted as it is."""
+    """Return whether a file has a self-signed certificate, which can be trusted directly."""
     try:
         from dledger.tls.pem import read_certificates
-    except ImportError:  # without the library nobody can tell
+    except ImportError:  # cannot check without `cryptography`
         return True
     return any(each.issuer == each.name for each in read_certificates(file))
 
@@ -176,7 +177,7 @@ class _EncryptedKeyError(Exception):
 
 
 def _no_password() -> str:
-    """Keeps OpenSSL from asking for one on the terminal."""
+    """Prevent OpenSSL from prompting for a password on the terminal."""
     raise _EncryptedKeyError
 
 

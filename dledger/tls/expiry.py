@@ -1,4 +1,4 @@
-"""Says some weeks before a certificate ends that it does: afterwards nobody can connect."""
+"""Warnings about certificates that are about to expire."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _DAY_S = 24 * 3600.0
 
 
 class ExpiryWatch:
-    """Looks at a server's certificate and its authorities, twice a day at most."""
+    """Expiry check of a server's certificate and CAs, run at most twice a day."""
 
     def __init__(self, tls: TlsSection) -> None:
         self._tls = tls
         self._next_s = 0.0
 
     def look(self) -> None:
-        """Logs a WARNING for what ends soon. Costs nothing if it has looked lately."""
+        """Log a warning for each file that expires soon. Do nothing if checked recently."""
         if self._tls.certificate is None and self._tls.ca is None:
             return
         if self._tls.mode == self._tls.raft_mode == "disabled":
@@ -42,18 +42,20 @@ class ExpiryWatch:
             if days < WARNING_DAYS:
                 date = time.strftime("%Y-%m-%d", time.gmtime(end_s))
                 logger.warning(
-                    "%s %s: nobody can connect after that. Replace it (`dledger cert create --dir` "
-                    "and the folder of its authority); no restart is needed",
+                    (
+                        "%s %s: connections fail after expiry. Replace it (`dledger cert "
+                        "create --dir` with the folder of its CA); no restart is needed"
+                    ),
                     path,
-                    "has ended" if days <= 0 else f"ends in {days:.0f} days, on {date}",
+                    "has expired" if days <= 0 else f"expires in {days:.0f} days, on {date}",
                 )
 
 
 def days_left(tls: TlsSection) -> int | None:
-    """Returns for how many days a server can still be connected to; None: nothing ends.
+    """Return the days until the first certificate expires, or None if none is configured.
 
-    0 if a file cannot be used, one that was renewed and that the servers' user may not read, say:
-    the server goes on with the old one, and would not start again.
+    Return 0 if a file is unusable, for example a renewed file that the server's user cannot read.
+    The server then keeps using the old certificate, but would fail to restart.
     """
     ends = _ends_of(tls).values()
     if not ends:
@@ -62,18 +64,18 @@ def days_left(tls: TlsSection) -> int | None:
 
 
 def _ends_of(tls: TlsSection) -> Mapping[Path, float]:
-    """Returns when what lies in each file ends; nothing while one cannot be used."""
+    """Return the expiry time of each file, or an empty mapping if any file is unusable."""
     files = [file for file in (tls.certificate, tls.key, tls.ca) if file is not None]
     try:
         return _read_ends(tls, tuple(file.stat().st_mtime_ns for file in files))
-    except (ConfigError, OSError) as error:  # said where it is used
+    except (ConfigError, OSError) as error:  # reported by the code that loads the file
         logger.debug("cannot check when certificates expire: %s", error)
         return {}
 
 
 @lru_cache(maxsize=8)
 def _read_ends(tls: TlsSection, _written_ns: tuple[int, ...]) -> Mapping[Path, float]:
-    """Takes some milliseconds, so once for all who ask about the same files."""
+    """Read the expiry times. Cached by modification time, since this takes milliseconds."""
     ends: dict[Path, float] = {}
     if tls.certificate is not None:
         ends[tls.certificate] = end_of_certificate(tls.certificate, tls.key)
@@ -83,18 +85,18 @@ def _read_ends(tls: TlsSection, _written_ns: tuple[int, ...]) -> Mapping[Path, f
 
 
 def end_of_certificate(certificate: Path, key: Path | None = None) -> float:
-    """Returns when a server's certificate ends, in seconds since 1970; 0: it has ended.
+    """Return the expiry of a server certificate as a Unix time, or 0 if it has expired.
 
-    `ssl` tells this of a peer's certificate only, so two ends in memory shake hands. The library
-    that reads files takes 12 MB and longer than a heartbeat.
+    `ssl` exposes only a peer's certificate, so this performs a handshake in memory. Importing
+    `cryptography` instead would take 12 MB and longer than a heartbeat interval.
 
     Raises:
-        ConfigError: The file cannot be used.
-        OSError: Nor can what is in it.
+        ConfigError: The file cannot be loaded.
+        OSError: The certificate is unusable.
     """
     trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusting.check_hostname = False
-    trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # its authority need not be known
+    trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust it without its CA
     serving = server_context(certificate, key)
     trusting.load_verify_locations(certificate)
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -112,7 +114,7 @@ def end_of_certificate(certificate: Path, key: Path | None = None) -> float:
 
 
 def end_of_authorities(ca: Path) -> float:
-    """Returns when the last authority in a file ends, in seconds since 1970.
+    """Return the latest expiry of the CA certificates in a file, as a Unix time.
 
     Raises:
         OSError: The file cannot be used.

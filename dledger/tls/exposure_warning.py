@@ -1,4 +1,4 @@
-"""Says so when a server can be reached from elsewhere and lets everybody in."""
+"""Startup warning for a server that is reachable from the network but not secured."""
 
 from __future__ import annotations
 
@@ -13,22 +13,27 @@ logger = logging.getLogger(__name__)
 def warn_if_open(
     host: str, tls: TlsSection, *, asks_for_users: bool, names_without: str = ""
 ) -> None:
-    """Logs one WARNING if a server listens beyond its machine without certificate or users.
+    """Log a warning if a server listens beyond loopback without a certificate or users.
 
     Args:
-        host: Where it listens.
-        tls: Its settings.
-        asks_for_users: Whether what its clients may do depends on who they are.
-        names_without: What is missing where everybody learns the names of topics and groups though
-            users are asked for; empty if nothing is.
+        host: The listening address.
+        tls: The server's TLS settings.
+        requires_login: Whether the server authenticates and authorizes clients.
+        missing_for_names: The missing setting that leaves topic and group names readable without a
+            login, or empty.
     """
     if _is_loopback(host):
         return
     lacks = [
-        *(["a certificate that proves who answers"] if tls.certificate is None else []),
-        *(["users: everybody who reaches it may do everything"] if not asks_for_users else []),
+        *(["a certificate that proves the server's identity"] if tls.certificate is None else []),
+        *(["users: any client that reaches it has full access"] if not asks_for_users else []),
         *(
-            [f"{names_without}: everybody who reaches it learns the names of topics and groups"]
+            [
+                (
+                    f"{names_without}: any client that reaches it can list the names of "
+                    "topics and groups"
+                )
+            ]
             if asks_for_users and names_without
             else []
         ),

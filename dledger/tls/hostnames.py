@@ -1,6 +1,6 @@
-"""Which hosts a certificate is for. Pure.
+"""Host name matching for peer certificates. No I/O.
 
-`ssl` checks that of servers; a server that wants to know it of who dials it has to look itself.
+`ssl` verifies the host name of servers only. A server must check a connecting peer itself.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from dledger.net.addresses import Address, numeric_address, plain_host
 
 
 def is_for(certificate: Mapping[str, Any] | None, host: str) -> bool:
-    """Whether a certificate names a host.
+    """Return whether a certificate is valid for a host.
 
     Args:
-        certificate: As `SSLObject.getpeercert` gives it, checked against an authority.
-        host: A name or an address.
+        certificate: A verified certificate from `SSLObject.getpeercert`.
+        host: A DNS name or an IP address.
     """
     if not certificate:
         return False
@@ -32,7 +32,7 @@ def is_for(certificate: Mapping[str, Any] | None, host: str) -> bool:
 
 
 def _matches(pattern: str, host: str) -> bool:
-    """Compares names; `*` stands for the first part of one, as in RFC 6125."""
+    """Match a DNS name. `*` matches the leftmost label, as in RFC 6125."""
     pattern, host = pattern.rstrip(".").lower(), host.rstrip(".").lower()
     if pattern.startswith("*."):
         first, dot, rest = host.partition(".")

@@ -1,4 +1,4 @@
-"""Says what is in a PEM file: for people, and for warnings before a certificate ends."""
+"""Inspection of the certificates in a PEM file."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ FILE_BYTES_MAX = 1024 * 1024
 
 @dataclass(frozen=True, kw_only=True)
 class Certificate:
-    """What one certificate says.
+    """Summary of one certificate.
 
     Attributes:
         kind: `authority`, `server` or `client`.
-        hosts: Names and addresses that it is for.
-        has_key: Whether its private key lies in the same file.
+        hosts: Subject alternative names.
+        has_key: Whether the same file contains its private key.
     """
 
     name: str
@@ -36,10 +36,10 @@ class Certificate:
 
 
 def read_certificates(path: Path) -> list[Certificate]:
-    """Returns the certificates of a file, in its order.
+    """Return the certificates in a file, in order.
 
     Raises:
-        ConfigError: It cannot be read, or holds none.
+        ConfigError: The file cannot be read or contains no certificate.
     """
     try:
         with path.open("rb") as file:
@@ -50,8 +50,12 @@ def read_certificates(path: Path) -> list[Certificate]:
     try:
         found = x509.load_pem_x509_certificates(content)
     except ValueError as error:
-        rule = "holds a private key and no certificate" if b"PRIVATE KEY" in content else "no PEM"
-        raise ConfigError("file", str(path), f"{rule}: a certificate is wanted") from error
+        rule = (
+            "holds a private key and no certificate"
+            if b"PRIVATE KEY" in content
+            else ("is not PEM")
+        )
+        raise ConfigError("file", str(path), f"{rule}: expected a certificate") from error
     key = _public_key(content)
     return [_describe(certificate, key) for certificate in found]
 

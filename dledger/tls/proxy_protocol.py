@@ -1,8 +1,8 @@
-"""Connections that a balancer makes for others, and the header in which it says for whom.
+"""The PROXY protocol, by which a load balancer reports the address of its client.
 
-It is the PROXY protocol, versions 1 (a line of text) and 2 (binary), which HAProxy, nginx, Envoy
-and cloud balancers speak. A header counts only from addresses that the configuration names: anybody
-else could claim any address by it.
+Versions 1 (text) and 2 (binary) are supported, as sent by HAProxy, nginx, Envoy and cloud load
+balancers. Headers are accepted only from configured addresses, because any other peer could use one
+to spoof its address.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _KINDS: Final[dict[str, type[_Address]]] = {
 }
 _BINARY = b"\r\n\r\n\0\r\nQUIT\n"
 _BINARY_HEAD = struct.Struct(">12sBBH")
-_FOR_ITSELF, _FOR_ANOTHER = 0x20, 0x21  # version 2, and the command
+_FOR_ITSELF, _FOR_ANOTHER = 0x20, 0x21  # version 2 with the LOCAL and PROXY commands
 _UNKNOWN = 0x00
-# Over TCP: how addresses are packed, and the type of each.
+# Address layout and type, for TCP over IPv4 and IPv6.
 _PACKED: Final[dict[int, tuple[struct.Struct, type[_Address]]]] = {
     0x11: (struct.Struct(">4s4sHH"), ipaddress.IPv4Address),
     0x21: (struct.Struct(">16s16sHH"), ipaddress.IPv6Address),
@@ -52,12 +52,12 @@ _FORWARDED: Final = [
 
 
 class Header(NamedTuple):
-    """What a balancer has said.
+    """A parsed PROXY header.
 
     Attributes:
-        size: Bytes of the header; the client's own follow.
-        client: Address and port of whom it speaks for; None: the connection is its own, as for its
-            health checks, or it does not know.
+        size: Length of the header in bytes. The client's data follows.
+        client: The client's address and port. None if the client is unknown, or the connection is
+            the load balancer's own, such as a health check.
     """
 
     size: int
@@ -65,20 +65,20 @@ class Header(NamedTuple):
 
 
 class Balancers:
-    """The addresses whose headers count."""
+    """The addresses that are trusted to send PROXY headers."""
 
     def __init__(self, sources: Iterable[str] = ()) -> None:
-        """Takes addresses and networks, as `10.0.0.5` and `10.0.1.0/24`.
+        """Parse addresses and networks, such as `10.0.0.5` and `10.0.1.0/24`.
 
         Raises:
-            ConfigError: One is neither.
+            ConfigError: An entry is invalid.
         """
         self._networks = []
         for source in sources:
             try:
                 self._networks.append(ipaddress.ip_network(source.strip()))
             except ValueError as error:
-                rule = "must be addresses, or networks as 10.0.1.0/24"
+                rule = "must be addresses or networks, such as 10.0.1.0/24"
                 raise ConfigError("balancers", source, f"{rule}: {error}") from error
 
     def __contains__(self, host: str) -> bool:
@@ -92,10 +92,10 @@ class Balancers:
 
 
 def read_header(data: bytes) -> Header | None:
-    """Returns the header at the beginning of a connection; None if more bytes are needed.
+    """Parse the PROXY header at the start of a connection. Return None if it is incomplete.
 
     Raises:
-        ProtocolError: There is none, or it makes no sense.
+        ProtocolError: The header is missing or malformed.
     """
     if data.startswith(_TEXT[: len(data)]):
         return _read_text(data)
@@ -109,7 +109,7 @@ def _read_text(data: bytes) -> Header | None:
     if not end:
         if len(data) < _TEXT_BYTES_MAX:
             return None
-        raise ProtocolError("sends a PROXY header without an end")
+        raise ProtocolError("sends an unterminated PROXY header")
     size = len(line) + len(end)
     words = line.decode("latin-1").split(" ")
     if words[1] == "UNKNOWN":
@@ -122,7 +122,7 @@ def _read_text(data: bytes) -> Header | None:
         if not 0 <= port <= 0xFFFF:
             raise ValueError
     except ValueError:
-        raise ProtocolError(f"sends a PROXY header that makes no sense: {line!r}") from None
+        raise ProtocolError(f"sends a malformed PROXY header: {line!r}") from None
     return Header(size, _place(client, port))
 
 
@@ -138,22 +138,22 @@ def _read_binary(data: bytes) -> Header | None:
     if command == _FOR_ITSELF or family == _UNKNOWN:
         return Header(size, None)
     if family not in _PACKED or length < _PACKED[family][0].size:
-        raise ProtocolError(f"sends a PROXY header with addresses of another kind: {family:#x}")
+        raise ProtocolError(f"sends a PROXY header with an unsupported address family: {family:#x}")
     packed, kind = _PACKED[family]
     client, _, port, _ = packed.unpack_from(data, _BINARY_HEAD.size)
     return Header(size, _place(kind(client), port))
 
 
 def _place(client: _Address, port: int) -> tuple[str, int]:
-    # Rules are written for the address that people know.
+    # Unmap IPv4-mapped addresses, because ACL rules use the IPv4 form.
     mapped = getattr(client, "ipv4_mapped", None)
     return str(mapped or client), port
 
 
 class ProxiedTransport(asyncio.Transport):
-    """A balancer's connection that names its client as the peer.
+    """Transport wrapper that reports the proxied client as the peer.
 
-    All else is the other transport's own, without a step between.
+    The other methods are bound directly to the wrapped transport, so they add no overhead.
     """
 
     def __init__(self, transport: asyncio.Transport, client: tuple[str, int]) -> None:
@@ -164,7 +164,7 @@ class ProxiedTransport(asyncio.Transport):
             setattr(self, name, getattr(transport, name))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Returns what the other transport does, but for the peer."""
+        """Return the client for `peername`, and delegate all other names."""
         if name == "peername":
             return self._client
         return self._transport.get_extra_info(name, default)

@@ -1,7 +1,7 @@
-"""The certificate of a server that was given none: made when the first client wants TLS.
+"""Self-signed certificate for a server that has none configured.
 
-Nobody has signed it, so it proves nothing; it is for clients that check no certificates, as
-RocketMQ's do by default, and keeps away only those who merely listen.
+It is generated for the first TLS client. It serves clients that do not verify certificates, which
+is the default in RocketMQ's clients, and protects only against passive eavesdropping.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ FILE_NAME = "own-certificate.pem"
 
 
 class OwnCertificate:
-    """One certificate for all ports of a server, kept in its directory if it has one."""
+    """A server's self-signed certificate for all ports, stored in its directory if it has one."""
 
     def __init__(self, directory: Path | None, names: Sequence[str]) -> None:
         self._path = None if directory is None else directory / FILE_NAME
@@ -31,16 +31,16 @@ class OwnCertificate:
         self._lock = asyncio.Lock()
 
     async def context(self, make: Callable[[Path], ssl.SSLContext]) -> ssl.SSLContext:
-        """Returns a context with it.
+        """Return a context with the certificate, generating it if necessary.
 
-        Making a certificate takes a library of its own, whose import takes longer than a heartbeat:
-        a thread does it.
+        The work runs in a thread, because importing `cryptography` takes longer than a heartbeat
+        interval.
 
         Args:
-            make: Makes the context from a PEM file with certificate and key.
+            make: Creates a context from a PEM file with certificate and key.
 
         Raises:
-            ConfigError: It cannot be made or stored.
+            ConfigError: The certificate cannot be generated or stored.
         """
         async with self._lock:
             return await asyncio.to_thread(self._context, make)
@@ -70,6 +70,6 @@ class OwnCertificate:
         try:
             from dledger.tls.certificates import self_signed
         except ImportError as error:
-            rule = "none is given, and the package `cryptography` is missing that makes one"
+            rule = "is not set, and generating one requires the package `cryptography`"
             raise ConfigError("tls.certificate", None, rule) from error
         return self_signed(self._names)

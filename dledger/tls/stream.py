@@ -1,11 +1,12 @@
-"""TLS between a transport and a protocol that knows nothing of it, at either end.
+"""TLS layer between an asyncio transport and a protocol, for clients and servers.
 
-asyncio and uvloop bring TLS too, but not for a connection whose first bytes have been read, not on
-a loop of another make, and without a way to end one direction only, which our connections need to
-close without losing what is under way. This needs a transport and `ssl`, whatever the loop.
+The TLS support of asyncio and uvloop is not enough here. It cannot start after the first bytes have
+been read, does not work on other loop implementations, and has no half-close, which a graceful
+close needs. This layer needs only a transport and `ssl`.
 
-It is a protocol towards the socket and a transport towards its user. What is written is encrypted
-at once, so that the limits and pauses of the socket's own transport hold unchanged.
+`TlsLayer` is a protocol towards the socket and a transport towards the application. Writes are
+encrypted immediately, so the buffer limits and flow control of the socket's transport apply
+unchanged.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from dledger.net.sockets import half_close
 from dledger.tls.diagnostics import Cause, HandshakeError, explain
 
 HANDSHAKE_S = 10.0
-HANDSHAKE_BYTES_MAX = 256 * 1024  # chains of certificates are a few KiB each
+HANDSHAKE_BYTES_MAX = 256 * 1024  # a certificate chain is only a few KiB
 _RECORD_BYTES = 16 * 1024
 _AT_ONCE_BYTES = 64 * 1024
-_LINGER_S = 1.0  # for the peer to read why it was refused
+_LINGER_S = 1.0  # time for the peer to read the alert
 
 Buffer = bytes | bytearray | memoryview
 MakeProtocol = Callable[[], asyncio.BaseProtocol]
-# Is told once how the handshake ended: None, or what kept it.
+# Called once with the result of the handshake: None or the error.
 OnHandshake = Callable[[HandshakeError | None], None]
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
-    """One TLS connection. Everything happens on its event loop."""
+    """One TLS connection. Use only on its event loop."""
 
     def __init__(
         self,
@@ -44,15 +45,15 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         timeout_s: float = HANDSHAKE_S,
         on_gone: Callable[[], None] | None = None,
     ) -> None:
-        """Prepares one end.
+        """Create one end of a TLS connection.
 
         Args:
-            context: Of a server or of a client.
-            make: Makes the protocol, once the handshake has succeeded.
-            on_handshake: Called just before that protocol hears of the connection.
-            host: A client: who is dialled, for the check of the certificate.
-            timeout_s: For the handshake.
-            on_gone: Called when a connection whose handshake failed is closed, which may be later.
+            context: A server or client context.
+            make: Factory of the application protocol, called after a successful handshake.
+            on_handshake: Called just before that protocol's `connection_made`, or on failure.
+            host: On the client side, the host name to verify. None on the server side.
+            timeout_s: Handshake timeout.
+            on_gone: Called when the connection finally closes after a failed handshake.
         """
         super().__init__()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -69,23 +70,23 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._error: Exception | None = None
         self._handshake_bytes = 0
-        self._heard = False  # the peer has taken the handshake for good
+        self._heard = False  # application data has arrived, so the peer accepted the handshake
         self._reading = True
         self._closing = False
-        self._eof = False  # the peer sends nothing more
-        self._deaf = False  # whatever comes is thrown away
+        self._eof = False  # the peer has closed its direction
+        self._deaf = False  # discard all input
 
     # --- asyncio.Protocol: towards the socket ---------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begins the handshake."""
+        """Start the handshake."""
         self._raw = transport
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(self._timeout_s, self._too_late)
         self._shake_hands()
 
     def data_received(self, data: bytes) -> None:
-        """Takes what the peer sent, encrypted."""
+        """Process encrypted bytes from the peer."""
         if self._deaf:
             return
         self._incoming.write(data)
@@ -96,13 +97,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._read()
 
     def eof_received(self) -> bool | None:
-        """Is told that the peer sends nothing more; True keeps our direction open."""
+        """Forward EOF to the application. True keeps the connection open for writing."""
         if self._app is None:
             return False
         return self._take_eof()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tells the protocol, or whoever waits for the handshake."""
+        """Notify the application, or report a failed handshake."""
         self._closing = self._deaf = True
         if self._timer is not None:
             self._timer.cancel()
@@ -114,27 +115,26 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._app.connection_lost(self._error or exc)
 
     def pause_writing(self) -> None:
-        """Passes on that the peer does not read."""
+        """Forward backpressure to the application."""
         if self._app is not None:
             self._app.pause_writing()
 
     def resume_writing(self) -> None:
-        """Passes on that it does again."""
+        """Forward the end of backpressure to the application."""
         if self._app is not None:
             self._app.resume_writing()
 
     # --- asyncio.Transport: towards the protocol ------------------------------------------------
 
     def write(self, data: Buffer) -> None:
-        """Sends bytes."""
+        """Encrypt and send bytes."""
         self._send((data,))
 
     def writelines(self, list_of_data: Iterable[Buffer]) -> None:
-        """Sends several buffers, in few records.
+        """Encrypt and send several buffers in few records.
 
-        They are joined and encrypted as many at a time as stay in the processor's cache. In one
-        piece, a batch of messages would pass through main memory again and again, and through
-        pages that the system has to provide anew each time.
+        Buffers are joined and encrypted in chunks that fit the CPU cache. Joining a whole batch
+        would cause repeated trips through main memory and page faults on each new allocation.
         """
         buffers = list(list_of_data)
         size = sum(map(len, buffers))
@@ -148,18 +148,18 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._send(buffers)
 
     def can_write_eof(self) -> bool:
-        """Yes."""
+        """Return True: half-close is supported."""
         return True
 
     def write_eof(self) -> None:
-        """Ends our direction. What still comes is thrown away, until the peer has ended its own."""
+        """Half-close the connection, and discard input until the peer closes too."""
         if not self._closing:
             self._closing = self._deaf = True
             self._say_goodbye()
             half_close(self._raw)
 
     def close(self) -> None:
-        """Sends what was accepted, then closes."""
+        """Flush buffered data and close."""
         if not self._closing:
             self._closing = self._deaf = True
             self._say_goodbye()
@@ -167,22 +167,22 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._raw.close()
 
     def abort(self) -> None:
-        """Closes at once."""
+        """Close immediately."""
         self._closing = self._deaf = True
         if self._raw is not None:
             self._raw.abort()
 
     def is_closing(self) -> bool:
-        """Whether nothing can be written any more."""
+        """Return whether the transport is closing or closed."""
         return self._closing or self._raw is None or bool(self._raw.is_closing())
 
     def pause_reading(self) -> None:
-        """Takes nothing more from the peer."""
+        """Stop delivering data to the protocol."""
         self._reading = False
         self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        """Takes what waits."""
+        """Resume delivering data, starting with any buffered records."""
         if not self._reading:
             self._reading = True
             self._raw.resume_reading()
@@ -190,33 +190,33 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
                 asyncio.get_running_loop().call_soon(self._read)
 
     def is_reading(self) -> bool:
-        """Whether anything is taken from the peer."""
+        """Return whether the transport is receiving."""
         return self._reading
 
     def get_write_buffer_size(self) -> int:
-        """Returns the bytes that the system has not taken yet."""
+        """Return the size of the underlying transport's write buffer."""
         return int(self._raw.get_write_buffer_size())
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        """Returns low and high water."""
+        """Return the low and high watermarks."""
         low, high = self._raw.get_write_buffer_limits()
         return int(low), int(high)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Sets when the protocol is told to pause."""
+        """Set the watermarks for write flow control."""
         self._raw.set_write_buffer_limits(high=high, low=low)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Gives the connection another protocol."""
+        """Replace the application protocol."""
         self._app = protocol
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """Returns the protocol."""
+        """Return the protocol."""
         protocol: asyncio.BaseProtocol = self._app
         return protocol
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Returns what asyncio's own TLS transports tell, and what the socket's does."""
+        """Return the TLS details that asyncio's TLS transports provide, or the socket's details."""
         if name == "ssl_object":
             return self._tls
         if name == "sslcontext":
@@ -225,10 +225,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             return self._tls.getpeercert()
         return default if self._raw is None else self._raw.get_extra_info(name, default)
 
-    # --- inside -----------------------------------------------------------------------------------
+    # --- internals ---
 
     def _send(self, buffers: Iterable[Buffer]) -> None:
-        """Encrypts buffers, each in records of its own, and gives all to the system in one call."""
+        """Encrypt each buffer into its own records, and write them all in one call."""
         if self._closing:
             return
         write, outgoing = self._tls.write, self._outgoing
@@ -263,7 +263,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._push()
             return
         except (ssl.SSLError, ValueError) as error:
-            self._push()  # the alert that tells the peer
+            self._push()  # send the alert
             self._refuse(explain(error, self._host))
             return
         self._push()
@@ -276,7 +276,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._read()
 
     def _refuse(self, error: HandshakeError) -> None:
-        """Ends a connection that does not come about, so that the peer can read why."""
+        """Fail the handshake, and linger so that the peer can read the alert."""
         self._error = error
         self._closing = self._deaf = True
         self._report(error)
@@ -285,7 +285,11 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             asyncio.get_running_loop().call_later(_LINGER_S, self._raw.abort)
 
     def _too_late(self) -> None:
-        self._refuse(HandshakeError(Cause.TIMEOUT, f"took over {self._timeout_s:g} s for TLS"))
+        self._refuse(
+            HandshakeError(
+                Cause.TIMEOUT, (f"did not complete the TLS handshake within {self._timeout_s:g} s")
+            )
+        )
 
     def _report(self, error: HandshakeError | None) -> None:
         on_handshake, self._on_handshake = self._on_handshake, None
@@ -293,7 +297,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             on_handshake(error)
 
     def _read(self) -> None:
-        """Hands on all that can be decrypted, in one piece."""
+        """Decrypt all available records and deliver them in one call."""
         if not self._reading or self._deaf:
             return
         read, incoming = self._tls.read, self._incoming
@@ -313,7 +317,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             pass
         except ssl.SSLError as raised:
             error = raised
-        if self._outgoing.pending:  # the peer wanted another key
+        if self._outgoing.pending:  # response to a key update
             self._push()
         if pieces:
             self._heard = True
@@ -324,17 +328,17 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self.close()
 
     def _take_eof(self) -> bool:
-        """Tells the protocol, once, that the peer has ended its direction."""
+        """Report EOF to the application, once."""
         if self._eof or self._deaf:
             return False
         self._eof = True
         return bool(self._app.eof_received())
 
     def _break(self, error: ssl.SSLError) -> None:
-        """Ends a connection on which TLS has failed after our side of the handshake.
+        """Abort after a TLS error that follows the local end of the handshake.
 
-        Only here a client hears that the server does not take its certificate: nothing that it has
-        sent was looked at then.
+        In TLS 1.3 this is where a client learns that its certificate was rejected. In that case the
+        server has processed none of its data.
         """
         if self._error is None:
             failure = explain(error, self._host)
@@ -343,7 +347,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def _say_goodbye(self) -> None:
         if self._app is not None:
-            with contextlib.suppress(ssl.SSLError):  # it also looks whether the peer has ended
+            # `unwrap` also tries to read the peer's close_notify
+            with contextlib.suppress(ssl.SSLError):
                 self._tls.unwrap()
             self._push()
 

@@ -1,9 +1,9 @@
 """JSON bodies of requests and responses.
 
-What we write is standard JSON, every key quoted, but for tables by message queue (`bodies.stats`).
-What we read may also be the dialect of Java servers (`dledger.remoting.lenient_json`), may miss
-fields, and may hold `null` for any of them. Each body has a record in our glossary's words,
-`encode_…` and `decode_…`; decoders raise `MalformedBodyError`.
+Encoders write standard JSON, except for tables keyed by message queue (see `queue_stats`). Decoders
+also accept the dialect of Java servers (see `dledger.remoting.lenient_json`), missing fields and
+`null` values. Each body has a struct, an `encode_…` function and a `decode_…` function. Decoders
+raise `MalformedBodyError`.
 """
 
 from __future__ import annotations

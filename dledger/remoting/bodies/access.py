@@ -1,4 +1,4 @@
-"""Users and their rules: bodies of 3001 to 3010."""
+"""Bodies of the AUTH_* requests, which manage users and ACLs."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from msgspec import Struct, field
 
 from dledger.remoting.bodies.codec import decode_json
 
-SUBJECT: Final = "User:"  # before a user's name
+SUBJECT: Final = "User:"  # prefix of a user name in an ACL subject
 
 
 class UserInfo(Struct, kw_only=True, omit_defaults=True):
-    """A user. The secret is only ever sent to a broker, never by one."""
+    """A user. Brokers receive the secret but never return it."""
 
     name: str | None = field(name="username", default=None)
     secret: str | None = field(name="password", default=None)
@@ -23,7 +23,7 @@ class UserInfo(Struct, kw_only=True, omit_defaults=True):
 
 
 class EntryInfo(Struct, kw_only=True):
-    """What is allowed or denied on one resource."""
+    """Actions that are allowed or denied on one resource."""
 
     resource: str
     actions: list[str] = []
@@ -32,7 +32,7 @@ class EntryInfo(Struct, kw_only=True):
 
 
 class PolicyInfo(Struct, kw_only=True):
-    """Rules of one type: Custom, or Default, which RocketMQ asks last."""
+    """ACL entries of one policy type: Custom, or Default, which RocketMQ evaluates last."""
 
     type: str | None = field(name="policyType", default=None)
     entries: list[EntryInfo] | None = None
@@ -46,12 +46,7 @@ class AclInfo(Struct, kw_only=True):
 
 
 def acl_of(name: str, rules: Iterable[tuple[str, Sequence[str], Sequence[str], bool]]) -> AclInfo:
-    """Returns a user's rules as they are sent.
-
-    Args:
-        name: The user.
-        rules: Resource, actions, source addresses, and whether they are allowed.
-    """
+    """Convert a user's rules, each (resource, actions, sources, allow), to their wire form."""
     entries = [
         EntryInfo(
             resource=resource,
@@ -65,25 +60,25 @@ def acl_of(name: str, rules: Iterable[tuple[str, Sequence[str], Sequence[str], b
 
 
 def decode_user(data: bytes) -> UserInfo:
-    """Decodes a user."""
+    """Decode a user."""
     return decode_json(data, UserInfo)
 
 
 def decode_users(data: bytes) -> list[UserInfo]:
-    """Decodes the answer to AUTH_LIST_USER."""
+    """Decode the response body of AUTH_LIST_USER."""
     return decode_json(data, list[UserInfo]) if data else []
 
 
 def decode_acl(data: bytes) -> AclInfo:
-    """Decodes the rules of one subject."""
+    """Decode the rules of one subject."""
     return decode_json(data, AclInfo)
 
 
 def decode_acls(data: bytes) -> list[AclInfo]:
-    """Decodes the answer to AUTH_LIST_ACL."""
+    """Decode the response body of AUTH_LIST_ACL."""
     return decode_json(data, list[AclInfo]) if data else []
 
 
 def encode_access(item: UserInfo | AclInfo | Sequence[UserInfo] | Sequence[AclInfo]) -> bytes:
-    """Returns any of these as a body."""
+    """Encode a user, an ACL, or a list of either."""
     return msgspec.json.encode(item)

@@ -1,4 +1,4 @@
-"""What admin tools read: the bodies of 43, 223, 303, 307, 309, 315, 317, 321, 328 and 345."""
+"""Bodies of the statistics and inspection requests that admin tools send."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dledger.remoting.bodies.queue_stats import (
 
 
 class StatisticsWindow(Struct, kw_only=True):
-    """What came in a window: in all, per second, on average per request."""
+    """Total, rate per second and average per request in one time window."""
 
     sum: float = 0
     tps: float = 0.0
@@ -36,7 +36,7 @@ class BrokerStatistics(Struct, kw_only=True):
 
 
 class QueueTimeSpan(Struct, kw_only=True):
-    """When the oldest, newest and last consumed message of a queue were stored."""
+    """Store times of a queue's oldest, newest and last consumed messages."""
 
     queue: MessageQueue
     oldest_ms: int
@@ -56,7 +56,7 @@ class ProducerInfo(Struct, kw_only=True):
 
 
 class ProcessQueueInfo(Struct, kw_only=True):
-    """What a client holds of one queue."""
+    """State of a consumer's process queue (its local buffer for one queue)."""
 
     commit_offset: int = field(name="commitOffset", default=0)
     cached_min: int = field(name="cachedMsgMinOffset", default=0)
@@ -64,7 +64,7 @@ class ProcessQueueInfo(Struct, kw_only=True):
     cached_count: int = field(name="cachedMsgCount", default=0)
     cached_mib: int = field(name="cachedMsgSizeInMiB", default=0)
     locked: bool = False
-    dropped: bool = field(name="droped", default=False)  # as the original spells it
+    dropped: bool = field(name="droped", default=False)  # RocketMQ's spelling
     last_pull_ms: int = field(name="lastPullTimestamp", default=0)
     last_consume_ms: int = field(name="lastConsumeTimestamp", default=0)
     transaction_min: int = field(name="transactionMsgMinOffset", default=0)
@@ -75,7 +75,7 @@ class ProcessQueueInfo(Struct, kw_only=True):
 
 
 class ConsumeStatus(Struct, kw_only=True):
-    """How fast a client consumes a topic."""
+    """Latency and throughput of a client's consumption of one topic."""
 
     pull_ms: float = field(name="pullRT", default=0.0)
     pull_tps: float = field(name="pullTPS", default=0.0)
@@ -86,7 +86,7 @@ class ConsumeStatus(Struct, kw_only=True):
 
 
 class RunningInfo(Struct, kw_only=True):
-    """What a consumer says about itself."""
+    """A consumer's report of its own state."""
 
     properties: dict[str, str] = {}
     subscriptions: list[SubscriptionData] = []
@@ -96,7 +96,7 @@ class RunningInfo(Struct, kw_only=True):
 
 
 class DirectResult(Struct, kw_only=True):
-    """What became of one message that a consumer was given on demand."""
+    """Result of CONSUME_MESSAGE_DIRECTLY."""
 
     result: str = field(name="consumeResult")
     remark: str | None = None
@@ -106,14 +106,14 @@ class DirectResult(Struct, kw_only=True):
 
 
 class MemberSubscription(Struct, kw_only=True):
-    """What one member of a group subscribes to: expressions by topic."""
+    """Filter expressions of one consumer group member, by topic."""
 
     client_id: str = field(name="clientId")
     topics: dict[str, str]
 
 
 class SubscriptionDifferences(Struct, kw_only=True):
-    """Groups whose members do not agree, and what each member wants."""
+    """Consumer groups with inconsistent subscriptions, and each member's subscriptions."""
 
     groups: dict[str, list[MemberSubscription]] = {}
     detected: int = 0
@@ -143,19 +143,19 @@ class _RunningInfoWire(Struct, kw_only=True):
 
 
 def encode_broker_statistics(statistics: BrokerStatistics) -> bytes:
-    """Returns the body that answers VIEW_BROKER_STATS_DATA."""
+    """Encode the response body of VIEW_BROKER_STATS_DATA."""
     return msgspec.json.encode(statistics)
 
 
 def decode_broker_statistics(data: bytes) -> BrokerStatistics:
-    """Decodes the answer to VIEW_BROKER_STATS_DATA."""
+    """Decode the response body of VIEW_BROKER_STATS_DATA."""
     return decode_json(data, BrokerStatistics)
 
 
 def encode_broker_consume_stats(
     address: str, groups: Mapping[str, Sequence[ConsumeStats]]
 ) -> bytes:
-    """Returns the body that answers GET_BROKER_CONSUME_STATS."""
+    """Encode the response body of GET_BROKER_CONSUME_STATS."""
     wrappers = [offset for all_ in groups.values() for s in all_ for offset in s.offsets.values()]
     behind = sum(each.broker_offset - each.consumer_offset for each in wrappers)
     in_flight = sum(each.pull_offset - each.consumer_offset for each in wrappers)
@@ -172,7 +172,7 @@ def encode_broker_consume_stats(
 
 
 def encode_time_spans(spans: Sequence[QueueTimeSpan]) -> bytes:
-    """Returns the body that answers QUERY_CONSUME_TIME_SPAN."""
+    """Encode the response body of QUERY_CONSUME_TIME_SPAN."""
     wires = [
         _TimeSpanWire(
             queue=_QueueWire(
@@ -197,13 +197,13 @@ def encode_consume_queue(
     offset_max: int,
     subscription: SubscriptionData | None,
 ) -> bytes:
-    """Returns the body that answers QUERY_CONSUME_QUEUE.
+    """Encode the response body of QUERY_CONSUME_QUEUE.
 
     Args:
-        units: Each with whether the subscription's tags let it pass.
+        units: ConsumeQueue entries, each with whether it matches the subscription's tags.
         offset_min: Oldest queue offset.
         offset_max: Next queue offset.
-        subscription: The group's, if a group was asked for.
+        subscription: The consumer group's subscription, if the request named a group.
     """
     rows = [
         {
@@ -225,7 +225,7 @@ def encode_consume_queue(
 
 
 def encode_consumer_offsets(offsets: Mapping[tuple[str, str], Mapping[int, int]]) -> bytes:
-    """Returns the body that answers GET_ALL_CONSUMER_OFFSET: by (topic, group) and queue id."""
+    """Encode the GET_ALL_CONSUMER_OFFSET response from offsets by (topic, group) and queue id."""
     table = {
         f"{topic}@{group}": {str(queue_id): offset for queue_id, offset in queues.items()}
         for (topic, group), queues in offsets.items()
@@ -234,7 +234,7 @@ def encode_consumer_offsets(offsets: Mapping[tuple[str, str], Mapping[int, int]]
 
 
 def encode_producers(groups: Mapping[str, Sequence[ConnectionInfo]], seen_ms: int) -> bytes:
-    """Returns the body that answers GET_ALL_PRODUCER_INFO."""
+    """Encode the response body of GET_ALL_PRODUCER_INFO."""
     table = {
         group: [
             ProducerInfo(
@@ -252,7 +252,7 @@ def encode_producers(groups: Mapping[str, Sequence[ConnectionInfo]], seen_ms: in
 
 
 def encode_subscription(group: str, topic: str, subscription: SubscriptionData | None) -> bytes:
-    """Returns the body that answers QUERY_SUBSCRIPTION_BY_CONSUMER."""
+    """Encode the response body of QUERY_SUBSCRIPTION_BY_CONSUMER."""
     content: dict[str, Any] = {"group": group, "topic": topic}
     if subscription is not None:
         content["subscriptionData"] = subscription
@@ -260,24 +260,24 @@ def encode_subscription(group: str, topic: str, subscription: SubscriptionData |
 
 
 def encode_consumer_status(clients: Mapping[str, Mapping[MessageQueue, int]]) -> bytes:
-    """Returns the body that answers INVOKE_BROKER_TO_GET_CONSUMER_STATUS."""
+    """Encode the response body of INVOKE_BROKER_TO_GET_CONSUMER_STATUS."""
     table = {client: encode_by_queue(offsets) for client, offsets in clients.items()}
     return msgspec.json.encode({"consumerTable": table, "messageQueueTable": {}})
 
 
 def encode_client_offsets(offsets: Mapping[MessageQueue, int]) -> bytes:
-    """Returns the body with which a client answers GET_CONSUMER_STATUS_FROM_CLIENT."""
+    """Encode a client's response to GET_CONSUMER_STATUS_FROM_CLIENT."""
     return msgspec.json.encode({"messageQueueTable": encode_by_queue(offsets)})
 
 
 def decode_client_offsets(data: bytes) -> dict[MessageQueue, int]:
-    """Decodes a client's answer to GET_CONSUMER_STATUS_FROM_CLIENT."""
+    """Decode a client's response to GET_CONSUMER_STATUS_FROM_CLIENT."""
     wire = decode_json(data, dict[str, dict[str, int]])
     return {decode_queue_key(key): at for key, at in wire.get("messageQueueTable", {}).items()}
 
 
 def encode_running_info(info: RunningInfo) -> bytes:
-    """Returns the body with which a client answers GET_CONSUMER_RUNNING_INFO."""
+    """Encode a client's response to GET_CONSUMER_RUNNING_INFO."""
     content: dict[str, Any] = {
         "properties": info.properties,
         "subscriptionSet": info.subscriptions,
@@ -292,7 +292,7 @@ def encode_running_info(info: RunningInfo) -> bytes:
 
 
 def decode_running_info(data: bytes) -> RunningInfo:
-    """Decodes a client's answer to GET_CONSUMER_RUNNING_INFO."""
+    """Decode a client's response to GET_CONSUMER_RUNNING_INFO."""
     wire = decode_json(data, _RunningInfoWire)
     return RunningInfo(
         properties=wire.properties,
@@ -304,20 +304,20 @@ def decode_running_info(data: bytes) -> RunningInfo:
 
 
 def encode_direct_result(result: DirectResult) -> bytes:
-    """Returns the body with which a client answers CONSUME_MESSAGE_DIRECTLY."""
+    """Encode a client's response to CONSUME_MESSAGE_DIRECTLY."""
     return encode_without_nulls(result)
 
 
 def decode_direct_result(data: bytes) -> DirectResult:
-    """Decodes a client's answer to CONSUME_MESSAGE_DIRECTLY."""
+    """Decode a client's response to CONSUME_MESSAGE_DIRECTLY."""
     return decode_json(data, DirectResult)
 
 
 def encode_differences(differences: SubscriptionDifferences) -> bytes:
-    """Returns the body that answers GET_SUBSCRIPTION_DIFFERENCES."""
+    """Encode the response body of GET_SUBSCRIPTION_DIFFERENCES."""
     return msgspec.json.encode(differences)
 
 
 def decode_differences(data: bytes) -> SubscriptionDifferences:
-    """Decodes the answer to GET_SUBSCRIPTION_DIFFERENCES."""
+    """Decode the response body of GET_SUBSCRIPTION_DIFFERENCES."""
     return decode_json(data, SubscriptionDifferences)

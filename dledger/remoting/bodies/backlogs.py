@@ -1,7 +1,6 @@
-"""What waits, and for what: the bodies of GET_BACKLOGS, GET_BACKLOG, LIST_TIMERS and LIST_HALVES.
+"""Bodies of GET_BACKLOGS, GET_BACKLOG, LIST_TIMERS and LIST_HALVES (dledger extensions).
 
-Ours alone. Names are those of RocketMQ's other bodies, times are ms since the epoch, and 0 stands
-for none.
+Field names follow RocketMQ's conventions. Times are milliseconds since the epoch, with 0 for none.
 """
 
 from __future__ import annotations
@@ -13,17 +12,17 @@ from dledger.remoting.bodies.codec import decode_json
 
 
 class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """How far a consumer group is behind in one broker group.
+    """Lag of a consumer group in one broker group.
 
     Attributes:
-        group: The consumer group.
-        behind: Messages that it has not consumed.
-        oldest_ms: When the oldest of them was stored.
-        topic, queue_id, offset: Where that one is.
-        members: Clients of the group that are online.
-        in_hand: Messages that were given out and are not acknowledged.
-        retries: Messages that failed and are due again; of those due soonest.
-        dead_letters: Held in its dead-letter topic and not replayed.
+        group: Name of the consumer group.
+        behind: Number of unconsumed messages.
+        oldest_ms: Store time of the oldest unconsumed message.
+        topic, queue_id, offset: Location of that message.
+        members: Number of connected members.
+        in_hand: Number of delivered but unacked messages.
+        retries: Number of failed messages awaiting redelivery, counted among those due soonest.
+        dead_letters: Number of dead letters that have not been replayed.
     """
 
     group: str
@@ -39,12 +38,12 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
 
 
 class Backlogs(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """The consumer groups that one may see.
+    """Lag of all consumer groups that the user may see.
 
     Attributes:
-        now_ms: The leader's wall clock.
-        groups: By name.
-        timers: Messages of all topics that wait for their time.
+        now_ms: The leader's wall-clock time.
+        groups: Sorted by name.
+        timers: Number of pending delayed messages in all topics.
     """
 
     now_ms: int
@@ -53,16 +52,16 @@ class Backlogs(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=
 
 
 class RunOut(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """Messages of a queue that somebody popped and has not acknowledged.
+    """Messages of one queue that were popped together and are still unacked.
 
     Attributes:
-        offset: Of the first of them.
-        count: How many.
-        bits: Which, in hexadecimal: the lowest bit is that of `offset`.
-        since_ms: When they were given out.
-        until_ms: When they are visible again.
-        deliveries: How often they were given out.
-        client_id: To whom; empty if the leader does not know.
+        offset: Queue offset of the first message.
+        count: Number of messages.
+        bits: Hexadecimal bitmap of the messages. The lowest bit stands for `offset`.
+        since_ms: Time of the pop.
+        until_ms: Time at which the messages become visible again.
+        deliveries: Delivery count.
+        client_id: The consumer, or empty if the leader does not know it.
     """
 
     offset: int
@@ -74,22 +73,23 @@ class RunOut(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=Tr
     client_id: str = ""
 
     def holds(self, offset: int) -> bool:
-        """Whether the message at an offset of the queue is among them."""
+        """Return whether the message at a queue offset is included."""
         return offset >= self.offset and bool(int(self.bits, 16) >> (offset - self.offset) & 1)
 
 
 class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """Where a consumer group is in one queue.
+    """Progress of a consumer group in one queue.
 
     Attributes:
         topic, queue_id: The queue.
-        offset_min, offset_max: Its bounds.
-        offset: The next one to consume; -1: the group has none there.
-        next_ms: When the message there was stored.
-        moved_ms: When the offset last grew, as far as this leader has seen it.
-        given: Up to where members were given the queue.
-        is_popped: Whether they pop it: then what lies below `given` and is not out is done.
-        out: What is popped, the first to be visible first.
+        offset_min, offset_max: Offset range of the queue.
+        offset: Next offset to consume, or -1 if the group has no committed offset.
+        next_ms: Store time of the message at `offset`.
+        moved_ms: When this leader last saw the offset advance.
+        given: Offset up to which messages have been delivered.
+        is_popped: Whether the group uses pop. If so, every message below `given` that is not in
+            `out` has been acked.
+        out: Unacked popped messages, in the order in which they become visible.
     """
 
     topic: str
@@ -105,7 +105,7 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
 
 
 class MemberSeen(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """A member of a group, as the leader knows it."""
+    """A consumer group member, as known to the leader."""
 
     client_id: str
     address: str = ""
@@ -114,7 +114,7 @@ class MemberSeen(Struct, frozen=True, kw_only=True, rename="camel", omit_default
 
 
 class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """All that a broker group's leader knows of a consumer group's progress."""
+    """Progress of a consumer group, as known to the leader of one broker group."""
 
     now_ms: int
     members: list[MemberSeen] = []
@@ -122,18 +122,18 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
 
 
 class TimerInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """A message that waits for its time.
+    """A pending delayed message.
 
     Attributes:
-        topic, queue_id: Where it will go.
-        deliver_ms: When.
-        unique_key, offset_message_id: Its ids.
-        keys, tags: As given when it was sent.
-        size_bytes: Of its body.
-        stored_ms: When it was stored.
-        reconsume_times: How often a consumer failed to process it.
-        origin_id: Offset id of the copy that was handed back, if one was.
-        origin_topic: The topic of that copy.
+        topic, queue_id: Destination queue.
+        deliver_ms: Delivery time.
+        unique_key, offset_message_id: Message ids.
+        keys, tags: As set by the producer.
+        size_bytes: Size of the body.
+        stored_ms: Store time.
+        reconsume_times: Number of failed deliveries.
+        origin_id: For a redelivery, the offset message id of the copy that was sent back.
+        origin_topic: Topic of that copy.
     """
 
     topic: str
@@ -151,14 +151,14 @@ class TimerInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults
 
 
 class TimerList(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """Messages that wait for their time, the first due first.
+    """Pending delayed messages.
 
     Attributes:
-        timers: These.
-        total: With Get on the cluster, the timers of all topics. Otherwise the matching timers
-            that the user may see.
+        timers: The messages, sorted by delivery time.
+        total: Number of timers in all topics, if the user has Get permission on the cluster.
+            Otherwise the number of matching timers that the user may see.
         is_total_exact: False if `total` is a lower bound, because the scan reached its limit.
-        is_whole: Whether there are no others that match.
+        is_whole: Whether `timers` contains all matches.
     """
 
     timers: list[TimerInfo] = []
@@ -168,15 +168,15 @@ class TimerList(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults
 
 
 class HalfInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """An open transaction.
+    """The half message of an open transaction.
 
     Attributes:
-        topic: Where its message will go.
-        producer_group: Who is asked about it.
-        stored_ms: When it was opened.
-        due_ms: When its producer is asked next.
-        checks: How often it was asked.
-        unique_key, keys, tags, size_bytes: Of the message.
+        topic: Destination topic.
+        producer_group: Producer group that receives the transaction checks.
+        stored_ms: When the transaction was opened.
+        due_ms: Time of the next check.
+        checks: Number of checks so far.
+        unique_key, keys, tags, size_bytes: Properties of the message.
     """
 
     topic: str
@@ -198,25 +198,25 @@ class HalfList(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=
 
 
 def encode_waiting(body: Backlogs | Backlog | TimerList | HalfList) -> bytes:
-    """Returns any of these as a body."""
+    """Encode any response body defined in this module."""
     return msgspec.json.encode(body)
 
 
 def decode_backlogs(data: bytes) -> Backlogs:
-    """Decodes the answer to GET_BACKLOGS."""
+    """Decode the response body of GET_BACKLOGS."""
     return decode_json(data, Backlogs)
 
 
 def decode_backlog(data: bytes) -> Backlog:
-    """Decodes the answer to GET_BACKLOG."""
+    """Decode the response body of GET_BACKLOG."""
     return decode_json(data, Backlog)
 
 
 def decode_timers(data: bytes) -> TimerList:
-    """Decodes the answer to LIST_TIMERS."""
+    """Decode the response body of LIST_TIMERS."""
     return decode_json(data, TimerList)
 
 
 def decode_halves(data: bytes) -> HalfList:
-    """Decodes the answer to LIST_HALVES."""
+    """Decode the response body of LIST_HALVES."""
     return decode_json(data, HalfList)

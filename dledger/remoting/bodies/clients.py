@@ -1,4 +1,4 @@
-"""Clients and their groups: the bodies of 34, 38, 41, 42, 203 and 204."""
+"""Bodies of heartbeats, connection lists and queue locks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dledger.remoting.bodies.codec import decode_json, encode_without_nulls
 
 
 class SubscriptionData(Struct, kw_only=True):
-    """What one group wants of one topic. `version` grows with each change at the client."""
+    """A consumer group's subscription to one topic. The client raises `version` on each change."""
 
     topic: str
     expression: str = field(name="subString", default="*")
@@ -35,7 +35,7 @@ class ConsumerData(Struct, kw_only=True):
 
 
 class HeartbeatData(Struct, kw_only=True):
-    """What a client tells every broker of its routes. `producers` are group names."""
+    """Heartbeat that a client sends to every broker it uses. `producers` are group names."""
 
     client_id: str
     producers: list[str] = []
@@ -57,7 +57,7 @@ class _HeartbeatWire(Struct, kw_only=True):
 
 
 def encode_heartbeat(heartbeat: HeartbeatData) -> bytes:
-    """Returns the body of a HEART_BEAT."""
+    """Encode the body of HEART_BEAT."""
     return msgspec.json.encode(
         _HeartbeatWire(
             client_id=heartbeat.client_id,
@@ -70,7 +70,7 @@ def encode_heartbeat(heartbeat: HeartbeatData) -> bytes:
 
 
 def decode_heartbeat(data: bytes) -> HeartbeatData:
-    """Decodes the body of a HEART_BEAT of any client."""
+    """Decode the body of HEART_BEAT of any client."""
     wire = decode_json(data, _HeartbeatWire)
     return HeartbeatData(
         client_id=wire.client_id,
@@ -106,12 +106,12 @@ class ConnectionList(Struct, kw_only=True):
 
 
 def encode_connection_list(connections: ConnectionList) -> bytes:
-    """Returns the body that answers GET_CONSUMER_CONNECTION_LIST or GET_PRODUCER_…."""
+    """Encode the response body of GET_CONSUMER_CONNECTION_LIST or its producer counterpart."""
     return encode_without_nulls(connections)
 
 
 def decode_connection_list(data: bytes) -> ConnectionList:
-    """Decodes the answer to GET_CONSUMER_CONNECTION_LIST or GET_PRODUCER_…."""
+    """Decode the response body of GET_CONSUMER_CONNECTION_LIST or its producer counterpart."""
     return decode_json(data, ConnectionList)
 
 
@@ -142,7 +142,7 @@ class _LockedWire(Struct, kw_only=True):
 
 
 def encode_lock_batch(body: LockBatchBody) -> bytes:
-    """Returns the body of LOCK_BATCH_MQ or UNLOCK_BATCH_MQ."""
+    """Encode the body of LOCK_BATCH_MQ or UNLOCK_BATCH_MQ."""
     return msgspec.json.encode(
         _LockBatchWire(
             consumer_group=body.consumer_group,
@@ -154,7 +154,7 @@ def encode_lock_batch(body: LockBatchBody) -> bytes:
 
 
 def decode_lock_batch(data: bytes) -> LockBatchBody:
-    """Decodes the body of LOCK_BATCH_MQ or UNLOCK_BATCH_MQ."""
+    """Decode the body of LOCK_BATCH_MQ or UNLOCK_BATCH_MQ."""
     wire = decode_json(data, _LockBatchWire)
     return LockBatchBody(
         consumer_group=wire.consumer_group,
@@ -165,12 +165,12 @@ def decode_lock_batch(data: bytes) -> LockBatchBody:
 
 
 def encode_locked_queues(queues: Sequence[MessageQueue]) -> bytes:
-    """Returns the body that answers LOCK_BATCH_MQ: the queues now held."""
+    """Encode the response body of LOCK_BATCH_MQ: the queues that the client has locked."""
     return msgspec.json.encode(_LockedWire(queues=_queues_to_wire(queues)))
 
 
 def decode_locked_queues(data: bytes) -> list[MessageQueue]:
-    """Decodes the answer to LOCK_BATCH_MQ."""
+    """Decode the response body of LOCK_BATCH_MQ."""
     return _queues_from_wire(decode_json(data, _LockedWire).queues)
 
 

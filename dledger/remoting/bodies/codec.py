@@ -1,6 +1,7 @@
-"""Decoding shared by all bodies.
+"""JSON helpers shared by all bodies.
 
-Enumerations that clients write by position: C++ does, and Java's reader takes either.
+The C++ client encodes enum values as ordinals, and Java accepts both ordinals and names. The
+decoder here does too.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import msgspec
 from dledger.errors import MalformedBodyError
 from dledger.remoting.lenient_json import parse_lenient_json
 
-# By the name of the field, which stands for the same everywhere. The order is the original's.
+# Enum names in RocketMQ's order, by field name. A field name means the same in every body.
 NAMES: Mapping[str, tuple[str, ...]] = MappingProxyType(
     {
         "consumeType": ("CONSUME_ACTIVELY", "CONSUME_PASSIVELY", "CONSUME_POP"),
@@ -42,10 +43,10 @@ NAMES: Mapping[str, tuple[str, ...]] = MappingProxyType(
 
 
 def by_name(field: str, value: object) -> object:
-    """Returns the name for a position in the enumeration of a field; anything else as it is.
+    """Convert an enum ordinal to its name. Return any other value unchanged.
 
     Raises:
-        MalformedBodyError: It has no such position.
+        MalformedBodyError: The ordinal is out of range.
     """
     names = NAMES.get(field)
     if names is None or type(value) is not int:
@@ -59,7 +60,7 @@ _T = TypeVar("_T")
 
 
 def decode_json(data: bytes, type_: type[_T]) -> _T:
-    """Decodes strictly first, then once more with all that other implementations do."""
+    """Decode a body as standard JSON, falling back to the lenient parser."""
     try:
         return msgspec.json.decode(data, type=type_, strict=False)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -68,17 +69,17 @@ def decode_json(data: bytes, type_: type[_T]) -> _T:
     try:
         return msgspec.convert(value, type_, strict=False, str_keys=True)
     except (msgspec.ValidationError, RecursionError) as exc:
-        raise MalformedBodyError(f"body does not fit: {exc}") from exc
+        raise MalformedBodyError(f"body does not match its schema: {exc}") from exc
 
 
 def encode_without_nulls(body: msgspec.Struct) -> bytes:
-    """Encodes a body, leaving out the fields that are `None`, as Java writers do."""
+    """Encode a body and omit `None` fields, as Java does."""
     fields = msgspec.to_builtins(body)
     return msgspec.json.encode({name: item for name, item in fields.items() if item is not None})
 
 
 def _usual(value: Any) -> Any:
-    """Returns a value without nulls, and with names for enumerations."""
+    """Recursively drop nulls and convert enum ordinals to names."""
     if isinstance(value, dict):
         return {key: by_name(key, _usual(item)) for key, item in value.items() if item is not None}
     if isinstance(value, list):

@@ -1,4 +1,4 @@
-"""Topic and group configuration: the bodies of 21, 103 (as JSON), 200, 201, 322, 351 and 352."""
+"""Bodies that carry topic and consumer group configuration."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dledger.remoting.bodies.codec import decode_json
 
 
 class DataVersion(Struct, kw_only=True):
-    """A version that orders the tables of one broker: first by state version, then the rest."""
+    """Version of a broker's configuration table. `state_version` is compared first."""
 
     counter: int = 0
     state_version: int = field(name="stateVersion", default=0)
@@ -34,10 +34,11 @@ class GroupTable(Struct, kw_only=True):
 
 
 class RegisterBrokerBody(Struct, kw_only=True):
-    """What a broker tells the nameserver about its topics.
+    """The topics that a broker registers with a nameserver.
 
-    With `since` these are not all, but those that changed since that version, and `removed` those
-    that are gone: ours, for nameservers that have said that they take it.
+    If `since` is set, the registration is a delta: `topics` changed after that version, and
+    `removed` were deleted. Deltas are a dledger extension, sent only to nameservers that accept
+    them.
     """
 
     topics: dict[str, TopicConfig] = {}
@@ -98,7 +99,7 @@ class _GroupWire(Struct, kw_only=True):
     )
     consume_timeout_minutes: int = field(name="consumeTimeoutMinute", default=15)
     attributes: dict[str, str] = {}
-    # Parts of the original that we have no use for; Java readers want the numbers present.
+    # Unused by dledger, but Java readers require these numbers.
     broker_id: int = field(name="brokerId", default=0)
     which_broker_when_slow: int = field(name="whichBrokerWhenConsumeSlowly", default=1)
     group_flags: int = field(name="groupSysFlag", default=0)
@@ -115,38 +116,38 @@ class _GroupTableWire(Struct, kw_only=True):
 
 
 def encode_topic_config(topic: TopicConfig) -> bytes:
-    """Returns the body that answers GET_TOPIC_CONFIG."""
+    """Encode the response body of GET_TOPIC_CONFIG."""
     return msgspec.json.encode(_topic_to_wire(topic))
 
 
 def decode_topic_config(data: bytes) -> TopicConfig:
-    """Decodes one topic's configuration; `topic_id` is not on the wire."""
+    """Decode one topic's configuration; `topic_id` is not on the wire."""
     return _topic_from_wire(decode_json(data, _TopicWire))
 
 
 def decode_topic_configs(data: bytes) -> list[TopicConfig]:
-    """Decodes the body of an UPDATE_AND_CREATE_TOPICS."""
+    """Decode the body of UPDATE_AND_CREATE_TOPICS."""
     return [_topic_from_wire(topic) for topic in decode_json(data, _TopicsWire).topics]
 
 
 def decode_deleted_topics(data: bytes) -> list[str]:
-    """Decodes the body of a DELETE_TOPIC_IN_BROKER_LIST."""
+    """Decode the body of DELETE_TOPIC_IN_BROKER_LIST."""
     return decode_json(data, _DeletedTopicsWire).topics
 
 
 def decode_deleted_groups(data: bytes) -> tuple[list[str], bool]:
-    """Decodes the body of a DELETE_SUBSCRIPTION_GROUP_LIST: names, and whether offsets go too."""
+    """Decode DELETE_SUBSCRIPTION_GROUP_LIST: the names, and whether to delete offsets too."""
     wire = decode_json(data, _DeletedGroupsWire)
     return wire.groups, wire.with_offsets
 
 
 def encode_topic_table(table: TopicTable) -> bytes:
-    """Returns the body that answers GET_ALL_TOPIC_CONFIG."""
+    """Encode the response body of GET_ALL_TOPIC_CONFIG."""
     return msgspec.json.encode(_topic_table_to_wire(table.topics, table.data_version))
 
 
 def decode_topic_table(data: bytes) -> TopicTable:
-    """Decodes the answer to GET_ALL_TOPIC_CONFIG."""
+    """Decode the response body of GET_ALL_TOPIC_CONFIG."""
     wire = decode_json(data, _TopicTableWire)
     return TopicTable(
         topics={name: _topic_from_wire(topic) for name, topic in wire.topics.items()},
@@ -155,22 +156,22 @@ def decode_topic_table(data: bytes) -> TopicTable:
 
 
 def encode_group_config(group: GroupConfig) -> bytes:
-    """Returns the JSON of one consumer group's configuration."""
+    """Return the JSON of one consumer group's configuration."""
     return msgspec.json.encode(_group_to_wire(group))
 
 
 def decode_group_config(data: bytes) -> GroupConfig:
-    """Decodes one consumer group's configuration."""
+    """Decode one consumer group's configuration."""
     return _group_from_wire(decode_json(data, _GroupWire))
 
 
 def decode_group_configs(data: bytes) -> list[GroupConfig]:
-    """Decodes the body of an UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS."""
+    """Decode the body of UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS."""
     return [_group_from_wire(group) for group in decode_json(data, _GroupsWire).groups]
 
 
 def encode_group_table(table: GroupTable) -> bytes:
-    """Returns the body that answers GET_ALL_SUBSCRIPTION_GROUP_CONFIG."""
+    """Encode the response body of GET_ALL_SUBSCRIPTION_GROUP_CONFIG."""
     return msgspec.json.encode(
         _GroupTableWire(
             data_version=table.data_version,
@@ -180,7 +181,7 @@ def encode_group_table(table: GroupTable) -> bytes:
 
 
 def decode_group_table(data: bytes) -> GroupTable:
-    """Decodes the answer to GET_ALL_SUBSCRIPTION_GROUP_CONFIG."""
+    """Decode the response body of GET_ALL_SUBSCRIPTION_GROUP_CONFIG."""
     wire = decode_json(data, _GroupTableWire)
     return GroupTable(
         groups={name: _group_from_wire(group) for name, group in wire.groups.items()},
@@ -189,7 +190,7 @@ def decode_group_table(data: bytes) -> GroupTable:
 
 
 def encode_register_json(body: RegisterBrokerBody) -> bytes:
-    """Returns the uncompressed body of a REGISTER_BROKER."""
+    """Encode the uncompressed body of REGISTER_BROKER."""
     return msgspec.json.encode(
         _RegisterWire(
             filter_servers=body.filter_servers,
@@ -201,7 +202,7 @@ def encode_register_json(body: RegisterBrokerBody) -> bytes:
 
 
 def decode_register_json(data: bytes) -> RegisterBrokerBody:
-    """Decodes the uncompressed body of a REGISTER_BROKER."""
+    """Decode the uncompressed body of REGISTER_BROKER."""
     wire = decode_json(data, _RegisterWire)
     return RegisterBrokerBody(
         topics={name: _topic_from_wire(topic) for name, topic in wire.table.topics.items()},
@@ -213,12 +214,12 @@ def decode_register_json(data: bytes) -> RegisterBrokerBody:
 
 
 def encode_data_version(version: DataVersion) -> bytes:
-    """Returns the body of a QUERY_DATA_VERSION."""
+    """Encode the body of QUERY_DATA_VERSION."""
     return msgspec.json.encode(version)
 
 
 def decode_data_version(data: bytes) -> DataVersion:
-    """Decodes the body of a QUERY_DATA_VERSION."""
+    """Decode the body of QUERY_DATA_VERSION."""
     return decode_json(data, DataVersion)
 
 

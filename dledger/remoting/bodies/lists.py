@@ -1,4 +1,4 @@
-"""Plain lists and tables: the bodies of 28, 38, 206, 219, 224, 300 and 304."""
+"""Bodies that are simple lists of names or key-value tables."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class ConsumerIdList(Struct, kw_only=True):
 
 
 class TopicList(Struct, kw_only=True):
-    """Topic names; `broker_address` only in the answer to the system topic list."""
+    """Topic names. `broker_address` is set only in the list of system topics."""
 
     topics: list[str] = field(name="topicList", default_factory=list)
     broker_address: str | None = field(name="brokerAddr", default=None)
@@ -30,46 +30,46 @@ class GroupList(Struct, kw_only=True):
 
 
 class KvTable(Struct, kw_only=True):
-    """Texts by name: key-value configuration, broker runtime information."""
+    """String table, used for KV configuration and broker runtime information."""
 
     table: dict[str, str] = {}
 
 
 def encode_consumer_ids(ids: Sequence[str]) -> bytes:
-    """Returns the body that answers GET_CONSUMER_LIST_BY_GROUP."""
+    """Encode the response body of GET_CONSUMER_LIST_BY_GROUP."""
     return msgspec.json.encode(ConsumerIdList(consumer_ids=list(ids)))
 
 
 def decode_consumer_ids(data: bytes) -> list[str]:
-    """Decodes the answer to GET_CONSUMER_LIST_BY_GROUP."""
+    """Decode the response body of GET_CONSUMER_LIST_BY_GROUP."""
     return decode_json(data, ConsumerIdList).consumer_ids
 
 
 def encode_topic_list(topics: Sequence[str], broker_address: str | None = None) -> bytes:
-    """Returns a body that lists topic names."""
+    """Return a body that lists topic names."""
     return encode_without_nulls(TopicList(topics=list(topics), broker_address=broker_address))
 
 
 def decode_topic_list(data: bytes) -> TopicList:
-    """Decodes a body that lists topic names."""
+    """Decode a body that lists topic names."""
     return decode_json(data, TopicList)
 
 
 def encode_group_list(groups: Sequence[str]) -> bytes:
-    """Returns the body that answers QUERY_TOPIC_CONSUME_BY_WHO."""
+    """Encode the response body of QUERY_TOPIC_CONSUME_BY_WHO."""
     return msgspec.json.encode(GroupList(groups=list(groups)))
 
 
 def decode_group_list(data: bytes) -> list[str]:
-    """Decodes the answer to QUERY_TOPIC_CONSUME_BY_WHO."""
+    """Decode the response body of QUERY_TOPIC_CONSUME_BY_WHO."""
     return decode_json(data, GroupList).groups
 
 
 def encode_kv_table(table: Mapping[str, str]) -> bytes:
-    """Returns a body that holds a table of texts."""
+    """Encode a string table."""
     return msgspec.json.encode(KvTable(table=dict(table)))
 
 
 def decode_kv_table(data: bytes) -> dict[str, str]:
-    """Decodes a body that holds a table of texts."""
+    """Decode a string table."""
     return decode_json(data, KvTable).table

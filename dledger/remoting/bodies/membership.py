@@ -1,4 +1,4 @@
-"""Who belongs to a broker group, as its replicas tell: the body of 30002, 30003 and 30004."""
+"""Response body of the requests that read or change a broker group's membership."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from dledger.errors import MalformedBodyError
 
 
 class GroupMember(Struct, frozen=True, kw_only=True, rename="camel"):
-    """One replica of a group.
+    """One replica of a broker group.
 
     Attributes:
-        id: Its name.
-        number: Its number; a follower's broker id is one more.
-        incarnation: Which life of it.
-        address: Where clients reach it.
-        raft_address: Where the other replicas reach it.
-        is_voter: False while it catches up.
+        id: Name of the replica.
+        number: Replica number. A follower's broker id is this number plus one.
+        incarnation: Distinguishes a rebuilt replica from its predecessor with the same id.
+        address: Address for clients.
+        raft_address: Address for other replicas.
+        is_voter: False while the replica is a learner.
     """
 
     id: str
@@ -29,24 +29,24 @@ class GroupMember(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class GroupConfiguration(Struct, frozen=True, kw_only=True, rename="camel"):
-    """Who belongs to a group from a log entry on.
+    """Membership of a broker group as of a log entry.
 
     Attributes:
-        index: Of the entry; 0 if the group never changed.
-        term: Of the entry.
-        next_incarnation: What the next replica to be added gets.
-        members: In the order of their numbers.
-        is_settled: Whether no other change is under way, which may yet be committed or not.
+        index: Index of the entry, or 0 if the membership has never changed.
+        term: Term of the entry.
+        next_incarnation: Incarnation of the next replica to be added.
+        members: Sorted by replica number.
+        is_settled: False while another, uncommitted change is in progress.
     """
 
     index: int
     term: int
     next_incarnation: int
     members: tuple[GroupMember, ...]
-    is_settled: bool = True  # the first release does not say
+    is_settled: bool = True  # absent from responses of the first release
 
     def member(self, replica_id: str) -> GroupMember | None:
-        """Returns a member, None if it is none."""
+        """Return the member with this id, or None."""
         return next((member for member in self.members if member.id == replica_id), None)
 
 
@@ -54,15 +54,15 @@ _decode = msgspec.json.Decoder(GroupConfiguration).decode
 
 
 def encode_group_configuration(configuration: GroupConfiguration) -> bytes:
-    """Returns the JSON body."""
+    """Encode a broker group's membership."""
     return msgspec.json.encode(configuration)
 
 
 def decode_group_configuration(body: bytes) -> GroupConfiguration:
-    """Returns what a JSON body says.
+    """Decode a broker group's membership.
 
     Raises:
-        MalformedBodyError: It is something else.
+        MalformedBodyError: The body is malformed.
     """
     try:
         return _decode(body)

@@ -1,4 +1,4 @@
-"""Bodies of popping and of server-side assignment: 200151, 400 and 401."""
+"""Bodies of BATCH_ACK_MESSAGE, QUERY_ASSIGNMENT and SET_MESSAGE_REQUEST_MODE."""
 
 from __future__ import annotations
 
@@ -31,13 +31,15 @@ class BatchAckEntry(Struct, kw_only=True):
     bits: str = field(name="b")
 
     def bitmap(self) -> bytes:
-        """Returns the bitmap, its lowest bit first.
+        """Return the decoded bitmap, least significant bit first.
 
         Raises:
-            MalformedBodyError: It is not base64, or too long.
+            MalformedBodyError: `bits` is too long or is not base64.
         """
         if len(self.bits) > _BITS_TEXT_MAX:
-            raise MalformedBodyError(f"bit set of {len(self.bits)} characters")
+            raise MalformedBodyError(
+                f"bit set of {len(self.bits)} characters exceeds the limit of {_BITS_TEXT_MAX}"
+            )
         try:
             return base64.b64decode(self.bits, validate=True)
         except (ValueError, binascii.Error) as exc:
@@ -52,7 +54,7 @@ class BatchAck(Struct, kw_only=True):
 
 
 class QueryAssignment(Struct, kw_only=True):
-    """QUERY_ASSIGNMENT: which queues does this member get?"""
+    """QUERY_ASSIGNMENT: a consumer requests its queue assignment."""
 
     topic: str
     group: str = field(name="consumerGroup")
@@ -62,7 +64,7 @@ class QueryAssignment(Struct, kw_only=True):
 
 
 class QueueJson(Struct, kw_only=True, frozen=True):
-    """A queue as JSON has it."""
+    """JSON form of a message queue."""
 
     topic: str
     broker_name: str = field(name="brokerName")
@@ -70,14 +72,14 @@ class QueueJson(Struct, kw_only=True, frozen=True):
 
 
 class Assignment(Struct, kw_only=True, frozen=True):
-    """A queue, and whether it is pulled or popped; queue id -1: all of its broker."""
+    """An assigned queue and its mode, PULL or POP. Queue id -1 means all queues of the broker."""
 
     mode: str
     queue: QueueJson = field(name="messageQueue")
 
 
 class Assignments(Struct, kw_only=True):
-    """The answer; `None`: nothing can be said now, the member keeps what it has."""
+    """Response to QUERY_ASSIGNMENT. With `None`, the consumer keeps its current assignment."""
 
     assignments: list[Assignment] | None = field(name="messageQueueAssignments", default=None)
 
@@ -92,7 +94,7 @@ class RequestMode(Struct, kw_only=True):
 
 
 def decode_batch_ack(data: bytes) -> BatchAck:
-    """Decodes a batch of acknowledgements.
+    """Decode a batch of acknowledgements.
 
     Raises:
         MalformedBodyError: It is malformed, or has more than 4,096 entries.
@@ -104,17 +106,17 @@ def decode_batch_ack(data: bytes) -> BatchAck:
 
 
 def encode_batch_ack(broker_name: str, acks: Sequence[BatchAckEntry]) -> bytes:
-    """Returns the body of BATCH_ACK_MESSAGE."""
+    """Encode the body of BATCH_ACK_MESSAGE."""
     return msgspec.json.encode(BatchAck(broker_name=broker_name, acks=list(acks)))
 
 
 def decode_query_assignment(data: bytes) -> QueryAssignment:
-    """Decodes a question for queues."""
+    """Decode the body of QUERY_ASSIGNMENT."""
     return decode_json(data, QueryAssignment)
 
 
 def encode_assignments(queues: Sequence[MessageQueue] | None, mode: str) -> bytes:
-    """Returns the body that answers QUERY_ASSIGNMENT; `None`: nothing can be said now."""
+    """Encode the QUERY_ASSIGNMENT response. `None` means that no assignment is available yet."""
     if queues is None:
         return b"{}"
     entries = [
@@ -130,15 +132,15 @@ def encode_assignments(queues: Sequence[MessageQueue] | None, mode: str) -> byte
 
 
 def decode_assignments(data: bytes) -> Assignments:
-    """Decodes the answer to QUERY_ASSIGNMENT."""
+    """Decode the response body of QUERY_ASSIGNMENT."""
     return decode_json(data, Assignments)
 
 
 def decode_request_mode(data: bytes) -> RequestMode:
-    """Decodes SET_MESSAGE_REQUEST_MODE."""
+    """Decode SET_MESSAGE_REQUEST_MODE."""
     return decode_json(data, RequestMode)
 
 
 def encode_request_mode(mode: RequestMode) -> bytes:
-    """Returns the body of SET_MESSAGE_REQUEST_MODE."""
+    """Encode the body of SET_MESSAGE_REQUEST_MODE."""
     return msgspec.json.encode(mode)

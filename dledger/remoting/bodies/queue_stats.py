@@ -1,7 +1,8 @@
-"""Tables by message queue: the bodies of 202, 208, 220 and 222.
+"""Bodies keyed by message queue: consume statistics, topic statistics and offset tables.
 
-As in the original the queue itself, an object, is the key: its tools from 5.4 on read nothing else.
-We also read that object's JSON as a quoted text, as our first release wrote it.
+As in RocketMQ, the key is the queue's JSON object itself, unquoted. RocketMQ's tools from 5.4 on
+accept nothing else. The decoders also accept the object as a quoted string, which dledger's first
+release wrote.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ _T = TypeVar("_T")
 
 
 class OffsetWrapper(Struct, kw_only=True):
-    """How far a group is in one queue.
+    """Offsets of a consumer group in one queue.
 
     Attributes:
-        waiting_since_ms: When the first message was stored that it has not consumed; 0: there is
-            none. Ours; RocketMQ's tools leave it out.
+        waiting_since_ms: Store time of the first unconsumed message, or 0 if there is none. A
+            dledger extension that RocketMQ's tools ignore.
     """
 
     broker_offset: int = field(name="brokerOffset", default=0)
@@ -35,14 +36,14 @@ class OffsetWrapper(Struct, kw_only=True):
 
 
 class ConsumeStats(Struct, kw_only=True):
-    """How far a group is in all of its queues."""
+    """Offsets of a consumer group in all its queues."""
 
     offsets: dict[MessageQueue, OffsetWrapper] = {}
     consume_tps: float = 0.0
 
 
 class TopicOffset(Struct, kw_only=True):
-    """What one queue holds."""
+    """Offset range and last update time of one queue."""
 
     offset_min: int = field(name="minOffset", default=0)
     offset_max: int = field(name="maxOffset", default=0)
@@ -50,7 +51,7 @@ class TopicOffset(Struct, kw_only=True):
 
 
 class TopicStats(Struct, kw_only=True):
-    """What all queues of a topic hold."""
+    """Offset ranges of all queues of a topic."""
 
     offsets: dict[MessageQueue, TopicOffset] = {}
     put_tps: float = 0.0
@@ -77,41 +78,41 @@ class _OffsetTableWire(Struct, kw_only=True):
 
 
 def encode_consume_stats(stats: ConsumeStats) -> bytes:
-    """Returns the body that answers GET_CONSUME_STATS."""
+    """Encode the response body of GET_CONSUME_STATS."""
     table = encode_by_queue(stats.offsets)
     return msgspec.json.encode({"consumeTps": stats.consume_tps, "offsetTable": table})
 
 
 def decode_consume_stats(data: bytes) -> ConsumeStats:
-    """Decodes the answer to GET_CONSUME_STATS."""
+    """Decode the response body of GET_CONSUME_STATS."""
     wire = decode_json(data, _ConsumeStatsWire)
     return ConsumeStats(offsets=_keys_from_wire(wire.offsets), consume_tps=wire.consume_tps)
 
 
 def encode_topic_stats(stats: TopicStats) -> bytes:
-    """Returns the body that answers GET_TOPIC_STATS_INFO."""
+    """Encode the response body of GET_TOPIC_STATS_INFO."""
     table = encode_by_queue(stats.offsets)
     return msgspec.json.encode({"offsetTable": table, "topicPutTps": stats.put_tps})
 
 
 def decode_topic_stats(data: bytes) -> TopicStats:
-    """Decodes the answer to GET_TOPIC_STATS_INFO."""
+    """Decode the response body of GET_TOPIC_STATS_INFO."""
     wire = decode_json(data, _TopicStatsWire)
     return TopicStats(offsets=_keys_from_wire(wire.offsets), put_tps=wire.put_tps)
 
 
 def encode_offset_table(offsets: Mapping[MessageQueue, int]) -> bytes:
-    """Returns the body that answers INVOKE_BROKER_TO_RESET_OFFSET."""
+    """Encode the response body of INVOKE_BROKER_TO_RESET_OFFSET."""
     return msgspec.json.encode({"offsetTable": encode_by_queue(offsets)})
 
 
 def decode_offset_table(data: bytes) -> dict[MessageQueue, int]:
-    """Decodes that answer, and the body of a RESET_CONSUMER_CLIENT_OFFSET."""
+    """Decode an offset reset response, or the body of RESET_CONSUMER_CLIENT_OFFSET."""
     return _keys_from_wire(decode_json(data, _OffsetTableWire).offsets)
 
 
 def encode_by_queue(table: Mapping[MessageQueue, object]) -> msgspec.Raw:
-    """Returns a table whose keys are queues, to stand in a body."""
+    """Encode a table keyed by queue, for embedding in a body."""
     encode = msgspec.json.encode
     entries = [
         encode(_QueueKey(broker_name=queue.broker_name, queue_id=queue.queue_id, topic=queue.topic))
@@ -123,10 +124,10 @@ def encode_by_queue(table: Mapping[MessageQueue, object]) -> msgspec.Raw:
 
 
 def decode_queue_key(text: str) -> MessageQueue:
-    """Returns the queue that a map key stands for.
+    """Decode a table key into a message queue.
 
     Raises:
-        MalformedBodyError: Not the JSON of a queue.
+        MalformedBodyError: The key is not the JSON form of a queue.
     """
     try:
         key = msgspec.json.decode(text, type=_QueueKey, strict=False)

@@ -1,12 +1,12 @@
-"""The body of REGISTER_BROKER (103), plain and compressed.
+"""The body of REGISTER_BROKER, plain and compressed.
 
-The compressed form is a zlib stream of, big endian:
+The compressed form is a zlib stream with this big-endian layout:
 
     int32 n, n bytes   DataVersion as JSON
     int32 count        topics
       int32 n, n bytes   `name read write perm filterType {attributes as JSON}`
     int32 n, n bytes   filter servers as JSON
-    int32 count        queue mappings, from senders of version 413 on; we have none
+    int32 count        queue mappings (protocol version 413 and later); dledger sends 0
       int32 n, n bytes   mapping as JSON
 """
 
@@ -28,12 +28,12 @@ from dledger.remoting.bodies.config_tables import (
     encode_register_json,
 )
 
-REGISTRATION_BYTES_MAX = 2 * FRAME_BYTES_MAX  # once inflated
+REGISTRATION_BYTES_MAX = 2 * FRAME_BYTES_MAX  # after decompression
 _LENGTH = struct.Struct(">i")
 
 
 def encode_register_broker(body: RegisterBrokerBody, *, compressed: bool = False) -> bytes:
-    """Returns the body of a REGISTER_BROKER; the header's `compressed` field must agree."""
+    """Encode the body of REGISTER_BROKER; the header's `compressed` field must agree."""
     if not compressed:
         return encode_register_json(body)
     pieces = [_sized(msgspec.json.encode(body.data_version)), _LENGTH.pack(len(body.topics))]
@@ -51,14 +51,14 @@ def encode_register_broker(body: RegisterBrokerBody, *, compressed: bool = False
 
 
 def decode_register_broker(data: bytes, *, compressed: bool = False) -> RegisterBrokerBody:
-    """Decodes the body of a REGISTER_BROKER.
+    """Decode the body of REGISTER_BROKER.
 
     Args:
-        data: Body; empty means no topics.
+        data: The body. Empty means no topics.
         compressed: The header's `compressed` field.
 
     Raises:
-        MalformedBodyError: Torn, damaged, or over 32 MiB once inflated.
+        MalformedBodyError: The body is truncated, corrupt, or over 32 MiB when decompressed.
     """
     if not data:
         return RegisterBrokerBody()
@@ -75,7 +75,7 @@ def decode_register_broker(data: bytes, *, compressed: bool = False) -> Register
 
 
 class _Reader:
-    """Takes lengths and pieces off a buffer, each checked against what is left."""
+    """Bounds-checked reader of counts and length-prefixed fields."""
 
     __slots__ = ("_at", "_data")
 
@@ -84,10 +84,10 @@ class _Reader:
         self._at = 0
 
     def count(self) -> int:
-        """Returns the next int32, which may not be negative or larger than what is left."""
+        """Read an int32 that must be between 0 and the number of remaining bytes."""
         left = len(self._data) - self._at - _LENGTH.size
         if left < 0:
-            raise MalformedBodyError("registration body is torn")
+            raise MalformedBodyError("registration body is truncated")
         (value,) = _LENGTH.unpack_from(self._data, self._at)
         if not 0 <= value <= left:
             raise MalformedBodyError(
@@ -97,7 +97,7 @@ class _Reader:
         return int(value)
 
     def sized(self) -> bytes:
-        """Returns the next piece."""
+        """Read a length-prefixed field."""
         length = self.count()
         start = self._at
         self._at += length
@@ -117,7 +117,7 @@ def _inflate(data: bytes) -> bytes:
     if len(result) > REGISTRATION_BYTES_MAX:
         raise MalformedBodyError(f"registration body inflates to over {REGISTRATION_BYTES_MAX}")
     if not inflater.eof:
-        raise MalformedBodyError("registration body is torn")
+        raise MalformedBodyError("registration body is truncated")
     return result
 
 

@@ -1,4 +1,4 @@
-"""Routes: the bodies of 105, 106 and 901."""
+"""Bodies that carry topic routes and broker addresses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class BrokerData(Struct, kw_only=True):
 
 
 class QueueData(Struct, kw_only=True):
-    """The queues that one broker group has of a topic."""
+    """Queue counts and permission of a topic in one broker group."""
 
     broker_name: str
     read_queue_count: int = 4
@@ -28,7 +28,7 @@ class QueueData(Struct, kw_only=True):
 
 
 class TopicRouteData(Struct, kw_only=True):
-    """Where the queues of a topic are."""
+    """Route of a topic: its broker groups and their queues."""
 
     broker_datas: list[BrokerData] = []
     queue_datas: list[QueueData] = []
@@ -47,7 +47,7 @@ class _QueueDataWire(Struct, kw_only=True):
     read_queue_count: int = field(name="readQueueNums", default=4)
     write_queue_count: int = field(name="writeQueueNums", default=4)
     permission: int = field(name="perm", default=6)
-    # Up to 4.9.3, and in the Go client still, the field has the second spelling.
+    # RocketMQ up to 4.9.3 and the Go client use the second spelling.
     topic_flags: int | None = field(name="topicSysFlag", default=None)
     topic_flags_old: int | None = field(name="topicSynFlag", default=None)
 
@@ -62,7 +62,7 @@ class _TopicRouteWire(Struct, kw_only=True, omit_defaults=False):
 
 
 def encode_topic_route(route: TopicRouteData) -> bytes:
-    """Returns the body that answers GET_ROUTEINFO_BY_TOPIC."""
+    """Encode the response body of GET_ROUTEINFO_BY_TOPIC."""
     queues = [
         _QueueDataWire(
             broker_name=queue.broker_name,
@@ -84,7 +84,7 @@ def encode_topic_route(route: TopicRouteData) -> bytes:
 
 
 def decode_topic_route(data: bytes) -> TopicRouteData:
-    """Decodes a topic's route as any nameserver writes it."""
+    """Decode a topic route from a dledger or Apache nameserver."""
     wire = decode_json(data, _TopicRouteWire)
     queues = [
         QueueData(
@@ -107,12 +107,12 @@ def decode_topic_route(data: bytes) -> TopicRouteData:
 
 
 def encode_cluster_info(info: ClusterInfo) -> bytes:
-    """Returns the body that answers GET_BROKER_CLUSTER_INFO."""
+    """Encode the response body of GET_BROKER_CLUSTER_INFO."""
     return msgspec.json.encode(info)
 
 
 def decode_cluster_info(data: bytes) -> ClusterInfo:
-    """Decodes the answer to GET_BROKER_CLUSTER_INFO."""
+    """Decode the response body of GET_BROKER_CLUSTER_INFO."""
     return decode_json(data, ClusterInfo)
 
 
@@ -121,10 +121,10 @@ class _MemberGroupWire(Struct, kw_only=True):
 
 
 def encode_broker_member_group(group: BrokerData) -> bytes:
-    """Returns the body that answers GET_BROKER_MEMBER_GROUP."""
+    """Encode the response body of GET_BROKER_MEMBER_GROUP."""
     return msgspec.json.encode(_MemberGroupWire(group=group))
 
 
 def decode_broker_member_group(data: bytes) -> BrokerData | None:
-    """Decodes the answer to GET_BROKER_MEMBER_GROUP; `None` if the group is unknown."""
+    """Decode the response body of GET_BROKER_MEMBER_GROUP; `None` if the group is unknown."""
     return decode_json(data, _MemberGroupWire).group
