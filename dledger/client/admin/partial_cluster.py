@@ -41,7 +41,7 @@ class PartialSession(ClientSession):
 
     missing: Mapping[str, str] = MappingProxyType({})
 
-    async def look(self) -> None:
+    async def check_availability(self) -> None:
         """Probe every broker group and update `missing`.
 
         Raises:
@@ -143,7 +143,7 @@ class PartialAdmin(AsyncAdmin):
         Raises:
             DLedgerError: No nameserver responds.
         """
-        await self._session.look()
+        await self._session.check_availability()
         return self._session.missing
 
     async def cluster(self) -> ClusterInfo:

@@ -76,7 +76,7 @@ class Nameservers:
 
         await everywhere(self.addresses, tell)
 
-    async def look(self) -> None:
+    async def check_reachable(self) -> None:
         """Log a warning if no nameserver is reachable. An idle consumer would not notice."""
         for address in self.addresses:
             try:

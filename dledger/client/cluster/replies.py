@@ -44,7 +44,7 @@ class Requests:
         }
         return name, msgspec.structs.replace(message, properties=properties)
 
-    async def answer(self, name: str) -> ReceivedMessage:
+    async def wait_reply(self, name: str) -> ReceivedMessage:
         """Wait for the reply with the given correlation id."""
         return await self._waiting[name]
 

@@ -42,7 +42,7 @@ class LeaderBook:
         self._failed_at_ms: dict[str, int] = {}
 
     def __repr__(self) -> str:
-        return f"<LeaderBook {self.name} leader={self.leader} term={self.term}>"
+        return f"<LeaderState {self.name} leader={self.leader} term={self.term}>"
 
     @property
     def addresses(self) -> list[str]:

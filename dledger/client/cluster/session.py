@@ -155,7 +155,7 @@ class ClientSession:
             forks.tell_in_child(self)
             self._loop_end = LoopEnd(end or self.close)
             await self._loop_end.watch()
-            self._tasks.spawn(self._nameservers.look(), "look for a nameserver")
+            self._tasks.spawn(self._nameservers.check_reachable(), "nameserver check")
             self._tasks.spawn(self._poll_routes(), "route poll")
             self._tasks.spawn(self._heartbeats.run(), "heartbeats")
 
@@ -372,7 +372,7 @@ class ClientSession:
         *,
         silent_s: float,
     ) -> Command:
-        """Wait for a leader's response as `request_leader` does. Cancel the request on failure.
+        """Wait for a leader's response as `ask_leader` does. Cancel the request on failure.
 
         Args:
             broker_name, address: The request's destination.
@@ -442,7 +442,7 @@ class ClientSession:
         """Send a request to a broker group's leader, retrying across failovers.
 
         The request must be idempotent, because attempts with an unknown outcome are retried.
-        `on_unknown_outcome` is called for each such attempt. An attempt that the network delays may
+        `on_doubt` is called for each such attempt. An attempt that the network delays may
         take effect even after this method has returned.
 
         An error is `definite` only if no attempt can have had an effect.

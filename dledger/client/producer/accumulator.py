@@ -400,10 +400,10 @@ class TopicLines:
         self.name = name
         self.route: TopicRoute | None = None
         self.resolving = False  # a task is fetching the route
-        self.line: deque[Pending] = deque()
+        self.shared: deque[Pending] = deque()
         self._batched = 0  # messages in `shared` minus items, due to explicit batches
         self._unplaced: deque[tuple[Pending, Target, str | None]] = deque()
-        self._lanes: dict[MessageQueue, Lane] = {}
+        self._buffers: dict[MessageQueue, Lane] = {}
         self._publish = PublishList(name)
         self._publish_lanes: list[Lane] = []
         self._ready: dict[MessageQueue, Lane] = {}  # idle buffers with pinned messages
@@ -420,13 +420,13 @@ class TopicLines:
     @property
     def needs_route(self) -> bool:
         """Whether the route is missing or has no queue for a waiting message."""
-        has_no_lane = bool(self.line) and not self._publish_lanes
+        has_no_lane = bool(self.shared) and not self._publish_lanes
         return self.route is None or bool(self._unplaced) or has_no_lane
 
     @property
     def has_more(self) -> bool:
         """Whether messages are waiting to be dispatched."""
-        return bool(self.line or self._ready or self._unplaced)
+        return bool(self.shared or self._ready or self._unplaced)
 
     def use(self, route: TopicRoute) -> None:
         """Switch to a new route. Buffers of removed queues still send their messages."""
@@ -436,15 +436,15 @@ class TopicLines:
 
     def lane(self, queue: MessageQueue) -> Lane:
         """Return a queue's buffer, creating it if necessary."""
-        lane = self._lanes.get(queue)
+        lane = self._buffers.get(queue)
         if lane is None:
-            lane = self._lanes[queue] = Lane(queue)
+            lane = self._buffers[queue] = Lane(queue)
         return lane
 
     def place(self, pending: Pending, queue: Target, shard_key: str | None) -> None:
         """Add a message to the shared buffer, to its queue's buffer or to the unplaced list."""
         if queue is None and shard_key is None:
-            self.line.append(pending)
+            self.shared.append(pending)
             self._batched += pending.count - 1
             return
         pending.pinned = True
@@ -501,7 +501,7 @@ class TopicLines:
     @property
     def waiting(self) -> int:
         """Number of messages in the shared buffer, counting those in explicit batches."""
-        return len(self.line) + self._batched
+        return len(self.shared) + self._batched
 
     def take_batch(self, *, count_max: int, bytes_max: int) -> list[Pending]:
         """Remove and return the next batch from the shared buffer.
@@ -512,21 +512,23 @@ class TopicLines:
             bytes_max: Maximum size of the batch body.
         """
         if not self._batched:
-            return take_batch(self.line, count_max=count_max, bytes_max=bytes_max)
-        first = self.line[0].count
-        batch = take_batch(self.line, count_max=-(-count_max // first) * first, bytes_max=bytes_max)
+            return take_batch(self.shared, count_max=count_max, bytes_max=bytes_max)
+        first = self.shared[0].count
+        batch = take_batch(
+            self.shared, count_max=-(-count_max // first) * first, bytes_max=bytes_max
+        )
         self._batched -= total_messages(batch) - len(batch)
         return batch
 
     def return_batch(self, batch: list[Pending]) -> None:
         """Return messages to the front of the shared buffer for a retry."""
-        put_back(self.line, batch)
+        put_back(self.shared, batch)
         self._batched += total_messages(batch) - len(batch)
 
     def take_unroutable(self) -> list[Pending]:
         """Remove and return all messages that cannot be sent without a route."""
-        taken = [*self.line, *(pending for pending, _, _ in self._unplaced)]
-        self.line.clear()
+        taken = [*self.shared, *(pending for pending, _, _ in self._unplaced)]
+        self.shared.clear()
         self._batched = 0
         self._unplaced.clear()
         return taken
@@ -573,7 +575,7 @@ class TopicLines:
             if fit:
                 names = fit
                 break
-        if self.streams and count_max == 1 and not self.line[0].alone:
+        if self.streams and count_max == 1 and not self.shared[0].alone:
             awaited = {lane.queue.broker_name for lane in self.streams}
             names = tuple([name for name in names if name not in awaited])
             if not names:

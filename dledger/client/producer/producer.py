@@ -624,7 +624,7 @@ class AsyncProducer(AsyncLifetime):
         since = max(self._closed_at, self._stored_at) if self._closing else self._now()
         pending.deadline = since + config.send_timeout_s
         if queue is None and shard_key is None and not pending.keys:
-            topic.line.append(pending)  # inlined fast path of `place`
+            topic.shared.append(pending)  # inlined fast path of `place`
         else:
             topic.place(pending, queue, shard_key)
         count = self._in_flight = self._in_flight + 1
@@ -661,7 +661,7 @@ class AsyncProducer(AsyncLifetime):
             )
             self._start(topic, lane, batch)
         count_min = topic.count_min(config.batch_messages_min)
-        while topic.line:
+        while topic.shared:
             # The waiting messages cannot fill batches for more queues than this.
             useful = -(-topic.waiting // count_min)
             lanes = topic.free_lanes(useful, self._sender.is_quick, self._session.has_leader)
@@ -692,7 +692,7 @@ class AsyncProducer(AsyncLifetime):
         topic.use(route)
         for pending, refusal in topic.place_unplaced():
             self._refuse_all([pending], refusal)
-        if topic.line and not route.publish_queues:
+        if topic.shared and not route.publish_queues:
             refusal = RouteNotFoundError(f"topic {topic.name} has no writable queue")
             self._refuse_all(topic.take_unroutable(), refusal)
         self._dispatch(topic)
@@ -738,7 +738,7 @@ class AsyncProducer(AsyncLifetime):
     def _go_on_behind(self, topic: TopicLines, lane: Lane) -> None:
         """Dispatch the messages that accumulated during a first attempt. Retries hold none back."""
         topic.streams.discard(lane)
-        if topic.line:
+        if topic.shared:
             self._dispatch(topic)
 
     async def _run(

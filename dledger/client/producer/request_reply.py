@@ -104,7 +104,7 @@ class Question:
                 if result.attempts > 1:
                     # A retry may have reached a new leader, where this client is not registered.
                     await self._session.heartbeat_now()
-                return await self._requests.answer(self._name)
+                return await self._requests.wait_reply(self._name)
         except TimeoutError:
             text = f"no reply to {self._name} within {self._timeout_s} s"
             raise RequestTimeoutError(text) from None
