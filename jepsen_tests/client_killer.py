@@ -1,4 +1,4 @@
-"""Client processes that are killed in the middle of their work, and come back as others."""
+"""Fault injection that kills workers during the load and starts replacements."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _FIRST_INDEX, _INDEX_MAX = 20, 89
 
 
 class Mortality:
-    """Kills workers of some kinds now and then, and starts others in their place."""
+    """Nemesis that periodically kills a random worker and replaces it."""
 
     def __init__(
         self,
@@ -27,14 +27,12 @@ class Mortality:
         chance: random.Random,
         plan: Callable[[str, int, str], WorkerPlan],
     ) -> None:
-        """Prepares.
+        """Schedule the first kill.
 
         Args:
-            pool: All workers.
-            log: Where each death is written as a fault.
-            kinds: The activities that may die.
-            chance: When.
-            plan: Makes a plan from kind, index and host.
+            log: Records each kill as a fault.
+            kinds: The activities whose workers may be killed.
+            plan: Builds a replacement's plan from (kind, index, host).
         """
         self._pool = pool
         self._log = log
@@ -45,7 +43,7 @@ class Mortality:
         self._due = time.monotonic() + chance.uniform(*_LIFE_S)
 
     def tick(self) -> WorkerProcess | None:
-        """Kills one if it is time; returns who came in its place. Call it often."""
+        """Kill a worker if a kill is due, and return its replacement. Call frequently."""
         if not self._kinds or time.monotonic() < self._due:
             return None
         self._due = time.monotonic() + self._chance.uniform(*_LIFE_S)
@@ -57,7 +55,7 @@ class Mortality:
         injection = Injection(f"kill {victim.plan.kind}", [victim.plan.host])
         fault_id = self._log.begin_fault("client-kill", injection, time.monotonic_ns())
         victim.kill()
-        injection.proof["gone"] = injection.bit = not victim.is_running
+        injection.proof["gone"] = injection.took_effect = not victim.is_running
         injection.proof["pid"] = victim.pid
         self._log.end_fault(fault_id, injection)
         plan = self._plan(victim.plan.kind, index, victim.plan.host)

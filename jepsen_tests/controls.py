@@ -1,7 +1,7 @@
-"""Positive controls over real processes: a fault is planted in a part, and a run must find it.
+"""Positive controls with real processes: each plants a fault that a run must detect.
 
-A check that cannot fail shows nothing. `dledger jepsen controls` runs these; the simulator has its
-own (`sim.controls`), and edited histories are in the checkers' tests.
+They show that the checkers can fail. `dledger jepsen controls` runs them. The simulator has its own
+controls (`sim.controls`), and the checkers' unit tests use edited histories.
 """
 
 from __future__ import annotations
@@ -19,20 +19,21 @@ from jepsen_tests.planted_faults import stock_library
 from jepsen_tests.run_result import RunResult
 from jepsen_tests.runner import attempt, run
 
-STOCK = "list"  # not a workload of ours: the library alone
+STOCK = "list"  # pseudo-workload that tests unmodified pysyncobj
 
 
 @dataclass(frozen=True)
 class Control:
-    """One planted fault.
+    """A planted fault and the run that must detect it.
 
     Attributes:
-        name: As in the list of controls, and what is planted.
-        title: What is wrong.
-        planted: How.
-        workload, nemeses, target, time_s: The run that must find it.
-        rules: One of these must be broken; or, if the verdict must be `unknown`, the reason.
-        fast: Part of the test suite.
+        name: The control's code, which also selects the planted fault.
+        title: The anomaly that the fault causes.
+        planted: A description of the faulty component.
+        workload, nemeses, target, time_s: The parameters of the run.
+        rules: The rules of which one must be violated. If `expected` is `unknown`, the
+            accepted reason codes.
+        fast: Whether the test suite runs this control.
     """
 
     name: str
@@ -51,7 +52,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K1",
         "acknowledged before a quorum",
-        "engine that commits what the leader has written",
+        "engine that commits entries as soon as the leader has written them",
         "W1",
         ("C1", "C4", "C5"),
         ("F1",),
@@ -71,7 +72,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K3",
         "term and vote forgotten at a restart",
-        f"pysyncobj {stock_library.VERSION} as it was, with its own journal and transport",
+        (f"unmodified pysyncobj {stock_library.VERSION}, with its own journal and transport"),
         STOCK,
         ("C1", "C4", "C5"),
         ("kills",),
@@ -100,7 +101,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K12",
         "time-out reported as failure",
-        "client that notes an unknown outcome as failed",
+        "client that records indeterminate operations as failed",
         "W1",
         ("C3",),
         ("F5",),
@@ -110,7 +111,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K13",
         "offset committed before processing",
-        "member of the group that finishes a message, commits, and then works on it",
+        "consumer that commits a message's offset before processing it",
         "W3",
         ("D2",),
         time_s=4,
@@ -119,7 +120,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K14",
         "forgotten offsets",
-        "offsets kept in the memory of the replica that took them",
+        "offsets kept only in the memory of the replica that received them",
         "W3",
         ("M2", "D2"),
         ("F4",),
@@ -146,7 +147,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K16",
         "rolled back, and delivered",
-        "transaction service that takes one rollback in twenty for a commit",
+        "transaction service that treats one rollback in twenty as a commit",
         "W4",
         ("D5",),
         time_s=5,
@@ -162,7 +163,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K17",
         "early delay",
-        "timers that go by a clock 0.7 s ahead",
+        "timers whose clock is 0.7 s ahead",
         "W5",
         ("D6",),
         time_s=5,
@@ -178,23 +179,23 @@ CONTROLS: Sequence[Control] = (
     ),
     Control(
         "K21",
-        "a group skips what is in new queues",
-        "broker that does not let groups begin in the queues that a topic gets",
+        "a group skips messages in new queues",
+        "broker that sets no initial offsets for a topic's new queues",
         "W8",
         ("D1",),
         time_s=10,
     ),
     Control(
         "K22",
-        "positions of a deleted topic hold in the next one",
-        "topics that begin anew at offset 0 when they are created again",
+        "offsets of a deleted topic apply to its successor",
+        "re-created topics that restart at offset 0",
         "W8",
         ("D1",),
         time_s=15,
     ),
     Control(
         "K19",
-        "a fault that does not bite",
+        "a fault without effect",
         "cut between hosts that never talk",
         "W1",
         ("no-bite",),
@@ -205,7 +206,7 @@ CONTROLS: Sequence[Control] = (
     Control(
         "K20",
         "dead clients",
-        "limit of 0.5 ms for every request",
+        "timeout of 0.5 ms for every request",
         "W1",
         ("few-acks",),
         ("F1",),
@@ -217,13 +218,13 @@ CONTROLS: Sequence[Control] = (
 
 @dataclass(frozen=True)
 class ControlResult:
-    """What came out of one control.
+    """The result of one control.
 
     Attributes:
-        caught_by: The rule, or the reason, that caught it; empty if it was missed.
-        text: What the verdict says about that.
-        seconds: Of the whole run; the load was `control.time_s` of them.
-        was_run: It could be done here.
+        caught_by: The rule or reason code that detected the fault, or "" if it was missed.
+        text: The verdict's explanation.
+        seconds: The duration of the whole run, including `control.time_s` of load.
+        was_run: Whether the run could be completed on this machine.
     """
 
     control: Control
@@ -234,7 +235,7 @@ class ControlResult:
     was_run: bool = True
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the result for programs."""
+        """Return the result as a JSON-serializable dict."""
         return {
             "control": self.control.name,
             "title": self.control.title,
@@ -252,15 +253,15 @@ class ControlResult:
 
 
 def chosen(only: Sequence[str]) -> list[Control]:
-    """Returns the controls of these names, all if there are none.
+    """Return the named controls, or all controls if `only` is empty.
 
     Raises:
-        LookupError: There is none of a name.
+        LookupError: A name is unknown.
     """
     known = {control.name.upper(): control for control in CONTROLS}
     unknown = [name for name in only if name.upper() not in known]
     if unknown:
-        raise LookupError(f"no control {unknown[0]}; there are {', '.join(known)}")
+        raise LookupError(f"unknown control {unknown[0]}: expected one of {', '.join(known)}")
     return [known[name.upper()] for name in only] or list(CONTROLS)
 
 
@@ -271,10 +272,10 @@ def run_controls(
     able: Capabilities,
     say: Callable[[str], None],
 ) -> list[ControlResult]:
-    """Runs controls one after the other.
+    """Run controls sequentially.
 
     Raises:
-        RunStoppedError: A signal ended it.
+        RunStoppedError: A signal stopped the run.
     """
     results: list[ControlResult] = []
     for number, control in enumerate(controls, start=1):
@@ -320,14 +321,14 @@ def _run_stock(control: Control, out: Path, say: Callable[[str], None]) -> RunRe
 
 
 def exit_code(results: Sequence[ControlResult]) -> int:
-    """Returns 0 if all were caught, 4 if one was missed, 5 if one could not be run."""
+    """Return 4 if a control was missed, else 5 if a control could not run, else 0."""
     if any(result.was_run and not result.caught_by for result in results):
         return 4
     return 0 if all(result.was_run for result in results) else 5
 
 
 def _caught(control: Control, result: RunResult) -> tuple[str, str]:
-    """Returns which of the named rules caught a control, and in which words."""
+    """Return the expected rule that detected the fault, or "", and an explanation."""
     verdict = result.verdict
     if verdict is None:
         return "", "; ".join(result.reasons)
@@ -343,7 +344,7 @@ def _caught(control: Control, result: RunResult) -> tuple[str, str]:
 
 
 def table(results: Sequence[ControlResult]) -> list[tuple[str, ...]]:
-    """Returns the summary: a head and a line for each control."""
+    """Return the summary table: a header row and one row per control."""
     rows: list[tuple[str, ...]] = [
         ("control", "planted how", "run", "caught by", "load, s", "in all, s")
     ]

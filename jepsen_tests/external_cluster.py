@@ -1,7 +1,7 @@
-"""Workloads and checkers on a cluster that is not ours: it is not started, broken or ended.
+"""Runs against an existing cluster, which the harness does not start, stop or disrupt.
 
-Works against any cluster that speaks RocketMQ's protocol. The topic `jepsen-<run>` is created there
-and left there.
+Works with any cluster that speaks RocketMQ's protocol. The topic `jepsen-<run>` is created in the
+cluster and is not deleted afterwards.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ _FINAL_S = 120.0
 
 
 class Here:
-    """The host that we are on."""
+    """The local machine, as the host of all workers."""
 
     def command_prefix(self, host: str) -> tuple[str, ...]:
-        """Returns nothing: commands run right here."""
+        """Return an empty prefix: commands run locally."""
         return ()
 
 
 class ForeignRun:
-    """One run against somebody's cluster."""
+    """One run against an external cluster."""
 
     def __init__(
         self, options: RunOptions, workload: Workload, folder: Path, say: Callable[[str], None]
@@ -63,10 +63,10 @@ class ForeignRun:
                 masters = {f"{name}-0": ids[0] for name, ids in found.items() if 0 in ids}
                 if masters:
                     return masters
-        raise HarnessError(f"no nameserver of {self.options.nameserver} knows a broker that leads")
+        raise HarnessError(f"no nameserver in {self.options.nameserver} reports a broker leader")
 
     def execute(self) -> None:
-        """Loads, stops, reads everything."""
+        """Run the load, stop the workers, and do the final read."""
         with CleanUp() as clean_up:
             clean_up.add("workers", self.pool.kill)
             self.pool.run(self._plan("setup", 0), 30.0)
@@ -96,7 +96,7 @@ class ForeignRun:
         self.figures["operationsPerSecond"] = round(total / self.figures["loadSeconds"], 1)
 
     def judge(self, versions: dict[str, str]) -> Path:
-        """Puts the history together; returns its path."""
+        """Merge the partial histories and return the path of the result."""
         self.log.close()
         parts = [self.log.path, *sorted((self.folder / "workers").glob("history-*.jsonl"))]
         meta = Meta(

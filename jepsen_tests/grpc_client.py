@@ -1,4 +1,4 @@
-"""A small client: calls on one connection. For tests, measurements and the harness."""
+"""A minimal single-connection gRPC client for tests, benchmarks and the harness."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ _UNITS_PER_S = 1000
 
 
 class ClientCall(Stream):
-    """A call that was begun. Iterate over the messages of its answer; the end may raise."""
+    """A call in flight. Iterating yields its response messages and raises if the call fails."""
 
     connection: ClientConnection
-    is_answered = False  # the first header fields have come
+    is_answered = False  # the response headers have arrived
 
     def __init__(self, connection: ClientConnection, stream_id: int) -> None:
         super().__init__(connection, stream_id)
@@ -53,31 +53,31 @@ class ClientCall(Stream):
         self._news: asyncio.Future[None] | None = None
 
     def write(self, message: bytes) -> None:
-        """Sends one more message."""
+        """Send a request message."""
         if not self.is_over:
             self.send(encode_message(message))
 
     def half_close(self) -> None:
-        """Sends no more messages."""
+        """End the request stream."""
         if not self.is_over and not self.finish_with_data():
             self.finish(encode_frame(FrameType.DATA, END_STREAM, self.id))
 
     def cancel(self) -> None:
-        """Gives the call up, and tells the server."""
+        """Cancel the call and reset its stream."""
         if not self._has_ended:
             self.connection.reset(self, ErrorCode.CANCEL)
-            self.ended(GrpcError(GrpcStatus.CANCELLED, "cancelled here"))
+            self.ended(GrpcError(GrpcStatus.CANCELLED, "cancelled by the client"))
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        """Yields the messages of the answer."""
+        """Return an iterator over the response messages."""
         return self
 
     async def __anext__(self) -> bytes:
-        """Returns the next message.
+        """Return the next response message.
 
         Raises:
             GrpcError: The server ended the call with an error.
-            ConnectionLostError: Its outcome is unknown.
+            ConnectionLostError: The connection was lost; the outcome is indeterminate.
         """
         while not self._messages:
             if self._has_ended:
@@ -89,12 +89,12 @@ class ClientCall(Stream):
         return self._messages.popleft()
 
     def came(self, messages: list[bytes]) -> None:
-        """Takes messages of the answer."""
+        """Queue received response messages."""
         self._messages.extend(messages)
         self._wake()
 
     def ended(self, error: DLedgerError | None) -> None:
-        """Is told how the call has ended, once."""
+        """Complete the call with `error`, or successfully if None. Later calls are ignored."""
         if not self._has_ended:
             self._has_ended = True
             self._error = error
@@ -107,14 +107,14 @@ class ClientCall(Stream):
 
 
 class ClientConnection(Connection[ClientCall]):
-    """Makes calls. Get one from `connect`."""
+    """The client side of a gRPC connection. Create it with `connect`."""
 
     def __init__(self, authority: str, scheme: str) -> None:
         super().__init__()
-        self._is_greeted = True  # whose greeting is frames like all others
+        self._is_greeted = True  # the server's preface is an ordinary SETTINGS frame
         self._lost: asyncio.Future[None] = self._loop.create_future()
         self._next_id = 1
-        self._calls_max = WINDOW_MAX  # until the server says otherwise
+        self._calls_max = WINDOW_MAX  # until the server sets MAX_CONCURRENT_STREAMS
         self._goaway = ""
         self._common = encode_field(":scheme", scheme)
         self._common += encode_field(":authority", authority)
@@ -123,22 +123,22 @@ class ClientConnection(Connection[ClientCall]):
 
     @property
     def is_usable(self) -> bool:
-        """Whether new calls can be made."""
+        """Whether the connection accepts new calls."""
         return not self.is_closing and not self._goaway
 
     def begin(
         self, path: str, metadata: Mapping[str, str] | None = None, timeout_s: float | None = None
     ) -> ClientCall:
-        """Begins a call; the caller writes its messages.
+        """Start a call; the caller then writes the request messages.
 
         Args:
             path: `/package.Service/Method`.
-            metadata: Names in lower case.
-            timeout_s: What the server is told; who waits here looks after the time.
+            metadata: Request headers, with lower-case names.
+            timeout_s: Sent to the server as `grpc-timeout`, but not enforced locally.
 
         Raises:
-            ConnectFailedError: The connection is closed, or the server takes no more calls.
-            FlowControlError: So many calls are open as the server allows.
+            ConnectFailedError: The connection is closed or the server has sent GOAWAY.
+            FlowControlError: The server's limit on concurrent calls is reached.
         """
         if not self.is_usable:
             raise ConnectFailedError(f"{self.peer} takes no calls: {self._goaway or 'closed'}")
@@ -147,7 +147,7 @@ class ClientConnection(Connection[ClientCall]):
         fields = dict(metadata or {})
         if timeout_s is not None:
             fields["grpc-timeout"] = f"{max(1, int(timeout_s * _UNITS_PER_S))}m"
-        # Pseudo-header fields come first: :method POST is field 3 of HTTP/2's own table.
+        # Pseudo-headers come first. 0x83 is `:method POST`, entry 3 of HPACK's static table.
         block = b"\x83" + encode_field(":path", path) + self._common
         block += b"".join(encode_field(name, value) for name, value in fields.items())
         stream_id, self._next_id = self._next_id, self._next_id + 2
@@ -163,13 +163,13 @@ class ClientConnection(Connection[ClientCall]):
         metadata: Mapping[str, str] | None = None,
         timeout_s: float = 3.0,
     ) -> list[bytes]:
-        """Sends one message and returns all of the answer.
+        """Send one request message and return all response messages.
 
         Raises:
             GrpcError: The server ended the call with an error.
-            RequestTimeoutError: No whole answer in time; the outcome is unknown.
-            ConnectionLostError: As `ClientCall.__anext__`.
-            ConnectFailedError, FlowControlError: As `begin`.
+            RequestTimeoutError: The call timed out; the outcome is indeterminate.
+            ConnectionLostError: See `ClientCall.__anext__`.
+            ConnectFailedError, FlowControlError: See `begin`.
         """
         call = self.begin(path, metadata, timeout_s)
         call.write(message)
@@ -178,26 +178,26 @@ class ClientConnection(Connection[ClientCall]):
             async with asyncio.timeout(timeout_s):
                 return [each async for each in call]
         except TimeoutError:
-            text = f"no answer from {self.peer} to {path} within {timeout_s:g} s"
+            text = f"no response from {self.peer} to {path} within {timeout_s:g} s"
             raise RequestTimeoutError(text) from None
         finally:
             call.cancel()
 
     async def wait_closed(self) -> None:
-        """Waits until the connection is gone."""
+        """Wait until the connection is closed."""
         await asyncio.shield(self._lost)
 
     # --- from the server ----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Greets the server."""
+        """Send the HTTP/2 preface and settings."""
         super().connection_made(transport)
         settings = {Setting.ENABLE_PUSH: 0, Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW}
         self._write(PREFACE + encode_settings(settings))
         self._write(encode_window_update(0, CONNECTION_WINDOW - WINDOW_DEFAULT))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Ends all calls."""
+        """Fail all calls in flight."""
         calls = list(self.streams.values())
         self.streams.clear()
         super().connection_lost(exc)
@@ -224,7 +224,7 @@ class ClientConnection(Connection[ClientCall]):
             return
         answer = dict(fields)
         if not call.is_answered and answer.get(":status") != "200":
-            text = f"{self.peer} answers with HTTP status {answer.get(':status')}"
+            text = f"{self.peer} responded with HTTP status {answer.get(':status')}"
             call.ended(RemoteProtocolError(text))
         call.is_answered = True
         if is_last:
@@ -240,7 +240,7 @@ class ClientConnection(Connection[ClientCall]):
         if stream.decoder is not None:
             stream.came(stream.decoder.receive(data))
         if is_last:
-            self._end(stream, RemoteProtocolError(f"{self.peer} ends a call without a status"))
+            self._end(stream, RemoteProtocolError(f"{self.peer} ended a call without a status"))
 
     def _on_reset(self, stream: ClientCall, code: int) -> None:
         if code == ErrorCode.REFUSED_STREAM:
@@ -252,7 +252,7 @@ class ClientConnection(Connection[ClientCall]):
         call.has_heard_all = True
         if call.is_over and not call.unwritten_bytes:
             self._forget(call)
-        else:  # the server does not want the rest of the request
+        else:  # the server responded before the request was complete
             self.reset(call, ErrorCode.NO_ERROR)
         call.ended(error)
 
@@ -260,16 +260,10 @@ class ClientConnection(Connection[ClientCall]):
 async def connect(
     host: str, port: int, *, context: ssl.SSLContext | None = None, timeout_s: float = 3.0
 ) -> ClientConnection:
-    """Returns a connection to a server of gRPC.
-
-    Args:
-        host: A name or an address.
-        port: Its port.
-        context: For TLS; plain text without it.
-        timeout_s: How long it may take.
+    """Connect to a gRPC server, using TLS if `context` is given.
 
     Raises:
-        ConnectFailedError: Nobody listens there, or not in time.
+        ConnectFailedError: The connection failed or timed out.
     """
     address = join_address(host, port)
     if context is not None:
@@ -284,5 +278,5 @@ async def connect(
                 server_hostname=plain_host(host) if context else None,
             )
     except (OSError, TimeoutError) as error:
-        raise ConnectFailedError(f"cannot connect to {address}: {error or 'no answer'}") from error
+        raise ConnectFailedError(f"cannot connect to {address}: {error or 'timed out'}") from error
     return connection

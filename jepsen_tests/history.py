@@ -1,38 +1,40 @@
-"""The history of a run: what clients did and saw, what was broken meanwhile, one JSON line each.
+"""The history format: the operations, events and faults of a run, as JSON lines.
 
-A history is a text file of JSON lines. Every line is one record; its `type` says which. Lines may
-come in any order (usually the order in which operations ended), except that `meta` comes first.
-Unknown fields are ignored and defaults are left out, so both directions of change stay readable.
+Each line is one record, identified by its `type`. `meta` comes first; other records may be in any
+order, usually the order of completion. Readers ignore unknown fields and writers omit defaults, so
+the format is forward and backward compatible.
 
-**Times** (`inv`, `ret`, `t`) are nanoseconds of one monotonic clock (`time.monotonic_ns()`; the
-virtual clock in the simulator). All processes of one machine share it, in every network namespace.
+**Times** (`inv` for invocation, `ret` for return, `t`) are nanoseconds of one monotonic clock:
+`time.monotonic_ns()`, or the simulator's virtual clock. All processes on a machine share this
+clock, in every network namespace.
 
 **Operations** have `process`, `inv`, `ret` and `status`:
 
-* `ok`: it took effect between `inv` and `ret`.
-* `fail`: it certainly had no effect and never will (`DLedgerError.definite`).
-* `info`: nobody knows. It may take effect at any time after `inv`, even after `ret`, or never.
-  `ret` is then when the client gave up (for the timeline only). The client that goes on must take a
-  new `process` number: a process has at most one operation open at a time.
+* `ok`: the operation took effect between `inv` and `ret`.
+* `fail`: it had no effect and never will (`DLedgerError.definite`).
+* `info`: it is indeterminate. It may take effect at any time after `inv`, even after `ret`, or
+  never. `ret` is when the client gave up, and is used only for the timeline. The client must
+  continue with a new `process` number, because a process has at most one open operation.
 
-**Values** identify *attempts*: each append writes a value that no other append of the run writes.
-An integer of 63 bits is best (`make_value(process, sequence)`: stored in 8 bytes and found fast); a
-string works too. A retry with a new body has a new value and, if the broker dedupes it, the same
-`key` (see `Append.key`). A retry that sends the same bytes again (our client's automatic retry) is
-one operation from the first attempt's `inv` to the last answer.
+**Values** identify *attempts*: each append writes a value that is unique within the run. Prefer
+63-bit integers (`make_value(process, sequence)`), which take 8 bytes and are fast to look up;
+strings also work. A retry with a new body has a new value and, if the broker deduplicates it, the
+same `key` (see `Append.key`). Retries that resend the same bytes, such as dledger's automatic
+retries, form one operation from the first attempt's `inv` to the last response.
 
-**Queues** are named by `queue_name(topic, broker_name, queue_id)`; each is one log, dense from 0.
+**Queues** are named by `queue_name(topic, broker_name, queue_id)`. Each queue is one log with dense
+offsets from 0.
 
 | type | record | written by |
 | --- | --- | --- |
-| `meta` | what was run and what must hold for a verdict | every run, first line |
+| `meta` | run parameters and requirements for a verdict | every run, first line |
 | `append` `append_batch` `read` | the log, rules C1-C5 | W1, W2, and final reads |
 | `group` `assign` `revoke` `deliver` `done` `dead` | consumers, rules D1-D4, D7-D10 | W2-W6 |
 | `commit` `fetch` | committed offsets (a max-register, or any register) | W3 |
 | `send` `recall` | a message without a known offset (delayed: rule D6) | W5 |
 | `half` `resolve` `check_back` | transactions, rule D5 | W4 |
-| `call` | compare-and-set objects, locks, configuration: searched (WGL) | W7 |
-| `fault` `phase` `note` | the bands of the timeline; proof that a fault bit | nemeses, runner |
+| `call` | compare-and-set objects, locks, configuration: linearizability search | W7 |
+| `fault` `phase` `note` | timeline bands; proof that a fault took effect | nemeses, runner |
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ _MASK_64 = (1 << 64) - 1
 
 
 class HistoryFormatError(DLedgerError):
-    """A line of a history file is not a record of this format."""
+    """A line of a history file is not a valid record."""
 
     definite = True
 
@@ -69,42 +71,40 @@ class HistoryFormatError(DLedgerError):
 
 
 class Record(msgspec.Struct, omit_defaults=True, gc=False, kw_only=True, tag_field="type"):
-    """Base of all lines."""
+    """Base class of all history records."""
 
 
-# --- what was run -------------------------------------------------------------------------------
+# --- run parameters ---
 
 
 class Meta(Record, tag="meta"):
-    """First line: what was run, and what a verdict needs in order not to be `unknown`."""
+    """The first record: run parameters and the requirements for a conclusive verdict."""
 
     version: int = FORMAT_VERSION
     workload: str = ""  # "W1" ... "W7", or any name
-    nemeses: list[str] = []  # as asked for: ["F1", ...]; each must appear as a fault that bit
+    nemeses: list[str] = []  # e.g. ["F1"]; each needs a fault that took effect
     seed: int | None = None
     replicas: int = 0
-    nodes: list[
-        str
-    ] = []  # every node that owes a full final read of every queue; [] = one is enough
-    started_unix_ms: int | None = None  # for people; nothing is computed from it
+    nodes: list[str] = []  # nodes that each need a final read of every queue; [] = any one node
+    started_unix_ms: int | None = None  # informational only
     versions: dict[str, str] = {}
     details: dict[str, Any] = {}
-    # What a verdict needs. Fewer acknowledgements than these: `unknown`, never `valid`.
+    # Required evidence. Without it the verdict is `unknown`, never `valid`.
     acks_min: int = 1  # over the whole run
-    acks_in_faults_min: int = 0  # with inv inside any fault interval
+    acks_in_faults_min: int = 0  # invoked while a fault was active
     final_read_required: bool = True  # of every queue with an acknowledged append, after `final`
-    # What is promised, where it depends on the configuration.
+    # Guarantees that depend on the configuration.
     read_your_writes: bool = False  # of `eventual` reads, per process
-    replicated_low: bool = False  # min offsets are one counter; False: each node trims by itself
+    replicated_low: bool = False  # min offsets are replicated; False: per node
     equal_final_reads: bool = True  # every final read of a queue must show the same log
-    lasting_topics: bool = True  # False: one was deleted, so offsets name no place in a whole log
+    lasting_topics: bool = True  # False: a topic was deleted, so offsets are not unique
     commits_monotonic: bool = True  # committed offsets are a max-register; False: search them
-    commit_window: int | None = None  # D2: offsets redelivered below the committed one, None = any
-    two_owners_ms: int = 5000  # D7: how long a queue may have two owners, unless it is ordered
+    commit_window: int | None = None  # D2: max redelivery below the commit; None = any
+    two_owners_ms: int = 5000  # D7: max ownership overlap of an unordered queue
     duplicates_max: int | None = None  # D7: per group; None = any number that has a cause
-    delay_tolerance_ms: int = 0  # D6: injected clock skew; the report says so when not 0
+    delay_tolerance_ms: int = 0  # D6: allowance for injected clock skew
     check_back_after_ms: int = 0  # D5: no check-back sooner than this after the half message
-    check_back_grace_ms: int = 2000  # D5: one already on its way when the transaction ended
+    check_back_grace_ms: int = 2000  # D5: allowance for a check-back already in flight
 
 
 # --- the log ------------------------------------------------------------------------------------
@@ -113,9 +113,9 @@ class Meta(Record, tag="meta"):
 class Append(Record, tag="append"):
     """One message sent to one queue.
 
-    `offset` is the queue offset of the acknowledgement (`ok` only). `key` names the message of an
-    idempotent producer: all attempts with one key must end at one offset, and an acknowledgement
-    may report the offset that an earlier attempt got.
+    `offset` is the acknowledged queue offset (`ok` only). `key` is the idempotence key: all
+    attempts with one key must resolve to one offset, and an acknowledgement may report the offset
+    of an earlier attempt.
     """
 
     process: int
@@ -126,7 +126,7 @@ class Append(Record, tag="append"):
     status: Status
     offset: int | None = None
     key: str = ""
-    node: str = ""  # asked, or that answered
+    node: str = ""  # the node that was addressed or that responded
     term: int | None = None
     tag: str = ""
     shard: str = ""  # ordering key: D3
@@ -134,7 +134,7 @@ class Append(Record, tag="append"):
 
 
 class BatchAppend(Record, tag="append_batch"):
-    """Messages that must enter one queue together; `offset` is the first one's."""
+    """An atomic append of several messages to one queue; `offset` is that of the first."""
 
     process: int
     queue: str
@@ -151,19 +151,18 @@ class BatchAppend(Record, tag="append_batch"):
 
 
 class Read(Record, tag="read"):
-    """A pull, a full read or a question for the length of one queue.
+    """A pull, a full read or a length query on one queue.
 
-    What came back is the run of `values` beginning at offset `first` (default: `start`), or, when
-    not consecutive, at `offsets`. A big read may keep only `count` and `sum` (`range_hash`)
-    instead of values.
+    The result is `values` at consecutive offsets from `first` (default: `start`), or at `offsets`
+    if they are not consecutive. A large read may store `count` and `sum` (`range_hash`) instead.
 
-    `end` is the length of the log at the read (RocketMQ's max offset) if the answer tells it, and
-    `low` its min offset. A question for the length is a read with `max=0` and `end`. `whole` says
-    that an answer shorter than `max` means "there is no more" (else: any non-empty prefix).
-    `out_of_range` reports the refusal of `start` below the min offset.
+    `end` is the length of the log (RocketMQ's max offset) and `low` is its min offset, if the
+    response includes them. A length query is a read with `max=0` and `end`. If `whole` is set, a
+    response shorter than `max` reached the end of the log; otherwise it may be any non-empty
+    prefix. `out_of_range` means that `start` was rejected as below the min offset.
 
-    Eventual reads of one `process` at one named `node` are a session, in which the log never
-    shrinks: use a new process number after reconnecting. Without a `node` there is no session.
+    The eventual reads of one `process` at one `node` form a session, in which the log never
+    shrinks. Use a new process number after reconnecting. Reads without a `node` have no session.
     """
 
     process: int
@@ -182,15 +181,15 @@ class Read(Record, tag="read"):
     low: int | None = None
     whole: bool = False
     out_of_range: bool = False
-    eventual: bool = False  # a follower's or unbarriered read: may be stale, never from the future
-    final: bool = False  # part of the final full read of `node`, after all faults ended
+    eventual: bool = False  # read from a follower or without a barrier; may be stale
+    final: bool = False  # part of the final read of `node`, after all faults ended
     node: str = ""
     term: int | None = None
     error: str = ""
 
 
 class Send(Record, tag="send"):
-    """A message whose queue offset nobody is told, such as a delayed one: D1, D6, D8, D10."""
+    """A send whose result has no queue offset, such as a delayed message (D1, D6, D8, D10)."""
 
     process: int
     topic: str
@@ -210,24 +209,24 @@ class Send(Record, tag="send"):
 
 
 class Group(Record, tag="group"):
-    """What a consumer group subscribes to and is promised.
+    """A consumer group's subscription and guarantees.
 
-    Write it before the group's first event, and again, with `drained`, when the drain ended: the
-    later line wins.
+    Write it before the group's first event, and again with `drained` when the drain ends. The later
+    record wins.
     """
 
     group: str
     topics: list[str]
     tags: list[str] = []  # [] = every message
     ordered: bool = False  # D4, and D3 per queue without exception
-    broadcast: bool = False  # D9: every consumer listed gets everything
+    broadcast: bool = False  # D9: each listed consumer receives every message
     consumers: list[str] = []  # of a broadcast group
     max_attempts: int | None = None  # D8: deliveries before the dead-letter queue
-    drained: bool | None = None  # D1: the drain ended with all progress shown (True), in time-out
+    drained: bool | None = None  # D1: True if the drain completed, False if it timed out
 
 
 class Assign(Record, tag="assign"):
-    """A consumer begins to own a queue. `offset` is where it will begin, `token` fences it."""
+    """A queue was assigned to a consumer, with start `offset` and fencing `token`."""
 
     group: str
     consumer: str
@@ -238,7 +237,7 @@ class Assign(Record, tag="assign"):
 
 
 class Revoke(Record, tag="revoke"):
-    """A consumer stopped owning a queue, or is known dead (`reason`: rebalance, closed, killed)."""
+    """A consumer lost a queue or is known to be dead (`reason`: rebalance, closed, killed)."""
 
     group: str
     consumer: str
@@ -248,10 +247,10 @@ class Revoke(Record, tag="revoke"):
 
 
 class Deliver(Record, tag="deliver"):
-    """The application got one message, at time `t`, before it did anything with it.
+    """The application received a message at time `t`, before processing it.
 
-    `attempt` counts from 1 as the broker reports it (reconsume times + 1). `queue` is the queue
-    from which it was pulled: a retried message comes from `%RETRY%group@broker/0`.
+    `attempt` counts from 1, as reported by the broker (reconsume times + 1). `queue` is the queue
+    that was pulled, so a redelivered message comes from `%RETRY%group@broker/0`.
     """
 
     group: str
@@ -267,7 +266,7 @@ class Deliver(Record, tag="deliver"):
 
 
 class Done(Record, tag="done"):
-    """The application ended with a delivered message: `ok`, or `retry` (exception, later)."""
+    """The application finished processing a delivery, successfully (`ok`) or not."""
 
     group: str
     consumer: str
@@ -289,7 +288,7 @@ class Dead(Record, tag="dead"):
 
 
 class Commit(Record, tag="commit"):
-    """A consumer stores the offset of the next message wanted; `token` is its fencing token."""
+    """A commit of the next offset to consume; `token` is the consumer's fencing token."""
 
     process: int
     group: str
@@ -305,7 +304,7 @@ class Commit(Record, tag="commit"):
 
 
 class Fetch(Record, tag="fetch"):
-    """A consumer asks for the stored offset; `offset` is None if the group has none yet."""
+    """A query of the committed offset; `offset` is None if the group has none."""
 
     process: int
     group: str
@@ -323,7 +322,7 @@ class Fetch(Record, tag="fetch"):
 
 
 class Half(Record, tag="half"):
-    """A half (prepared) message: `value` is also the name of its transaction."""
+    """A half (prepared) message; `value` also identifies its transaction."""
 
     process: int
     topic: str
@@ -337,7 +336,7 @@ class Half(Record, tag="half"):
 
 
 class Resolve(Record, tag="resolve"):
-    """The end of a transaction; `check_back` says that it answers a check-back."""
+    """A commit or rollback; `check_back` is set if it responds to a check-back."""
 
     process: int
     value: Value
@@ -351,7 +350,7 @@ class Resolve(Record, tag="resolve"):
 
 
 class Recall(Record, tag="recall"):
-    """A delayed message is taken back before its time."""
+    """A request to cancel a delayed message before it is due."""
 
     process: int
     value: Value
@@ -363,7 +362,7 @@ class Recall(Record, tag="recall"):
 
 
 class CheckBack(Record, tag="check_back"):
-    """The broker asked a producer about an undecided transaction."""
+    """A broker's query to a producer about an unresolved transaction."""
 
     process: int
     value: Value
@@ -372,10 +371,10 @@ class CheckBack(Record, tag="check_back"):
 
 
 class Call(Record, tag="call"):
-    """One operation on a small object, judged by a search for a legal order.
+    """One operation on a small object, checked by a linearizability search.
 
-    `model` is one of `checkers.models.MODELS`; `object` is the instance (histories are split by
-    it); `f`, `args` and `result` are as that model describes.
+    `model` is a key of `checkers.models.MODELS`, which defines `f`, `args` and `result`. `object`
+    names the instance; each object is checked separately.
     """
 
     process: int
@@ -395,12 +394,13 @@ class Call(Record, tag="call"):
 
 
 class Fault(Record, tag="fault"):
-    """A fault from `inv` to `ret`.
+    """A fault that was active from `inv` to `ret`.
 
-    Write one line when it begins (`ret` None) and one with the same `id` when it ended: the later
-    line wins, so a history cut short still shows it. `bit` is True only with `proof` (packets
-    dropped, a term that changed, a process found dead, ...), False if the proof says that nothing
-    happened, None if nobody looked.
+    Write one record when the fault starts (`ret` is None) and another with the same `id` when it
+    ends. The later record wins, so a truncated history still shows the fault.
+
+    `bit` says whether the fault took effect: True if `proof` shows it (dropped packets, a new term,
+    a dead process, ...), False if `proof` shows no effect, and None if it was not checked.
     """
 
     id: int
@@ -421,7 +421,7 @@ class Phase(Record, tag="phase"):
 
 
 class Note(Record, tag="note"):
-    """Anything for the timeline: a leader elected, a node started, a term."""
+    """An annotation for the timeline, such as a new leader or a started node."""
 
     name: str
     t: int
@@ -458,35 +458,38 @@ AnyRecord: TypeAlias = (
 
 
 def make_value(process: int, sequence: int) -> int:
-    """Returns a 63-bit value that is unique if (process, sequence) is.
+    """Return a 63-bit value that is unique for each (process, sequence).
 
     Raises:
-        ValueError: `process` is not below 2**27, or `sequence` not below 2**36.
+        ValueError: `process` is not in [0, 2**27), or `sequence` is not in [0, 2**36).
     """
     if not (0 <= process < 1 << 27 and 0 <= sequence < 1 << 36):
-        raise ValueError(f"no value for process {process}, sequence {sequence}")
+        raise ValueError(
+            f"invalid process {process} or sequence {sequence}: expected 0 <= process < "
+            "2**27 and 0 <= sequence < 2**36"
+        )
     return process << 36 | sequence
 
 
 def queue_name(topic: str, broker_name: str, queue_id: int) -> str:
-    """Returns the name of a queue in histories: `orders@broker-a/3`."""
+    """Return the name of a queue in histories, such as `orders@broker-a/3`."""
     return f"{topic}@{broker_name}/{queue_id}"
 
 
 def topic_of(queue: str) -> str:
-    """Returns the topic of a queue named by `queue_name`."""
+    """Return the topic of a queue named by `queue_name`."""
     return queue.partition("@")[0].partition("/")[0]
 
 
 def element_hash(offset: int, value: int) -> int:
-    """Returns the 64-bit hash of one (offset, integer value) for the sums of big reads."""
+    """Return the 64-bit hash of one (offset, value) pair, for `range_hash`."""
     mixed = (value * 0x9E3779B97F4A7C15 + offset * 0xD1B54A32D192ED03) & _MASK_64
     mixed = (mixed ^ (mixed >> 29)) * 0xBF58476D1CE4E5B9 & _MASK_64
     return mixed ^ (mixed >> 32)
 
 
 def range_hash(first: int, values: Iterable[int]) -> int:
-    """Returns `Read.sum` of consecutive integer values beginning at offset `first`."""
+    """Return `Read.sum` for consecutive integer values starting at offset `first`."""
     return sum(element_hash(offset, value) for offset, value in enumerate(values, first)) & _MASK_64
 
 
@@ -497,24 +500,24 @@ _decoder: msgspec.json.Decoder[AnyRecord] = msgspec.json.Decoder(AnyRecord)
 
 
 def encode_record(record: Record) -> bytes:
-    """Returns one line, without its newline."""
+    """Encode a record as one line, without the newline."""
     return _encoder.encode(record)
 
 
 def decode_record(line: bytes) -> AnyRecord:
-    """Reads one line.
+    """Decode one line.
 
     Raises:
-        msgspec.DecodeError: It is not JSON, or not a record of this format.
+        msgspec.DecodeError: The line is not a valid record.
     """
     return _decoder.decode(line)
 
 
 class HistoryWriter:
-    """Appends records to a file. For one thread (an event loop); not safe for several.
+    """Buffered writer of a history file. Not thread-safe.
 
-    Lines are buffered by the file object: `flush` them at the beginning and end of every fault, so
-    that a run that dies leaves a history that can be judged.
+    Call `flush` at the start and end of every fault, so that a crashed run leaves a history that
+    can still be checked.
     """
 
     def __init__(self, path: Path) -> None:
@@ -524,7 +527,7 @@ class HistoryWriter:
         self._file: IO[bytes] = path.open("wb", buffering=256 * 1024)
 
     def write(self, record: Record) -> None:
-        """Adds one record."""
+        """Append one record."""
         buffer = self._buffer
         _encoder.encode_into(record, buffer)
         buffer += b"\n"
@@ -532,11 +535,11 @@ class HistoryWriter:
         self.records += 1
 
     def flush(self) -> None:
-        """Hands all lines written so far to the operating system."""
+        """Flush buffered records to the operating system."""
         self._file.flush()
 
     def close(self) -> None:
-        """Flushes and closes the file."""
+        """Flush and close the file."""
         self._file.close()
 
     def __enter__(self) -> HistoryWriter:
@@ -552,13 +555,13 @@ class HistoryWriter:
 
 
 def read_history(path: Path) -> Iterator[AnyRecord]:
-    """Yields the records of a file one by one; memory does not grow with its length.
+    """Yield the records of a history file, using constant memory.
 
-    An empty line counts and is skipped. The last line may be torn (the run was killed while it
-    wrote): it is then left out.
+    Empty lines are skipped but count for line numbers. A torn last line, left by a killed run, is
+    ignored.
 
     Raises:
-        HistoryFormatError: A line is not a record, or longer than `LINE_BYTES_MAX`.
+        HistoryFormatError: A line is not a valid record or exceeds `LINE_BYTES_MAX`.
         OSError: The file cannot be read.
     """
     decode = _decoder.decode

@@ -1,4 +1,4 @@
-"""Many runs, one table: the smoke tier for every change, the full tier for a release."""
+"""Test matrices of workloads and nemeses: the smoke tier for CI, the full tier for releases."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from jepsen_tests.run_result import RunResult
 from jepsen_tests.runner import attempt, run
 
 SMOKE_BUDGET_S = 360.0
-OVERHEAD_S = 8.0  # of a run: to start, to drain, to read everything, to stop
-SPARE_S = 10.0  # of the budget, for a run that takes longer than that
-LOAD_MIN_S = 11.0  # for one fault, and some calm before and after
+OVERHEAD_S = 8.0  # per run: startup, drain, final read and shutdown
+SPARE_S = 10.0  # kept back from the budget in case a run overruns
+LOAD_MIN_S = 11.0  # enough for one fault with quiet periods before and after
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Cell:
 
     @property
     def name(self) -> str:
-        """For tables."""
+        """The label of this run in tables."""
         size = "" if self.replicas == 3 else f" x{self.replicas}"
         groups = "" if self.groups == 1 else f" g{self.groups}"
         return f"{self.workload} {'+'.join(self.nemeses) or 'none'}{size}{groups}"
@@ -43,7 +43,7 @@ class Cell:
 
 @dataclass(frozen=True)
 class CellResult:
-    """What came out of one run."""
+    """The result of one run of a matrix."""
 
     cell: Cell
     outcome: str
@@ -52,7 +52,7 @@ class CellResult:
     result: RunResult | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the result for programs."""
+        """Return the result as a JSON-serializable dict."""
         figures = self.result.figures if self.result is not None else {}
         return {
             "cell": self.cell.name,
@@ -82,7 +82,7 @@ _SMOKE: Final = (
     ("W8", "F4", 14.0),
 )
 
-# Retention drops messages that a slow group has not consumed: F7 goes with the log only.
+# F7 runs only with W1, because retention would delete messages before slow groups consume them.
 _FULL: Final = {
     "W1": tuple(f"F{number}" for number in range(1, 15)),
     "W2": ("F1", "F2", "F3", "F4", "F5", "F6", "F10", "F13", "F14"),
@@ -99,7 +99,7 @@ _FULL_S: Final = 35.0
 
 
 def cells(tier: str) -> list[Cell]:
-    """Returns the runs of a tier: `smoke` or `full`."""
+    """Return the runs of a tier: `smoke` or `full`."""
     if tier == "smoke":
         return [Cell(workload, (fault,), time_s) for workload, fault, time_s in _SMOKE]
     found = [Cell(workload, (f,), _FULL_S) for workload, faults in _FULL.items() for f in faults]
@@ -109,12 +109,12 @@ def cells(tier: str) -> list[Cell]:
 
 
 def fitted_s(todo: Sequence[Cell], left_s: float, overhead_s: float = OVERHEAD_S) -> float:
-    """Returns how long the load of the first of the runs may last, so that all fit. Pure.
+    """Return the load duration of the next run, scaled so that all runs fit the budget.
 
     Args:
-        todo: The runs that are left, this one first.
-        left_s: Until all must have ended.
-        overhead_s: What each takes beside its load.
+        todo: The remaining runs, starting with the next run.
+        left_s: The remaining time budget.
+        overhead_s: The time that each run takes in addition to its load.
     """
     loads_s = sum(cell.time_s for cell in todo)
     share = (left_s - overhead_s * len(todo)) / loads_s
@@ -124,10 +124,10 @@ def fitted_s(todo: Sequence[Cell], left_s: float, overhead_s: float = OVERHEAD_S
 def run_matrix(
     tier: str, seed: int, out: Path, able: Capabilities, say: Callable[[str], None]
 ) -> list[CellResult]:
-    """Runs all cells of a tier one after the other and writes the summary.
+    """Run all cells of a tier sequentially and write the summary.
 
     Raises:
-        RunStoppedError: A signal ended it.
+        RunStoppedError: A signal stopped the run.
     """
     folder = (out / f"matrix-{tier}-{time.strftime('%Y%m%d-%H%M%S')}").absolute()
     folder.mkdir(parents=True, exist_ok=True)
@@ -137,12 +137,15 @@ def run_matrix(
     for number, cell in enumerate(todo):
         elapsed_s = time.monotonic() - begin
         if tier == "smoke":
-            # A machine that is slow today gets shorter loads instead of a later end.
+            # On a slow machine, shorten the loads to stay within the budget.
             beside = [done.seconds - done.cell.time_s for done in results]
             overhead_s = max(OVERHEAD_S, sum(beside) / max(1, len(beside)))
             left_s = SMOKE_BUDGET_S - SPARE_S - elapsed_s
             cell = replace(cell, time_s=round(fitted_s(todo[number:], left_s, overhead_s), 1))
-        say(f"=== {number + 1}/{len(todo)} {cell.name}, {cell.time_s:g} s; {elapsed_s:.0f} s gone")
+        say(
+            f"=== {number + 1}/{len(todo)} {cell.name}, {cell.time_s:g} s; "
+            f"{elapsed_s:.0f} s elapsed"
+        )
         results.append(_run_cell(cell, seed + number + 1, folder, able, say))
         _write(folder, tier, seed, able, results)
         say(f"=== {cell.name}: {results[-1].outcome.upper()} {'; '.join(results[-1].reasons)}")
@@ -175,7 +178,7 @@ def _run_cell(
 
 
 def matrix_exit_code(results: Sequence[CellResult]) -> int:
-    """Returns 4 if a run was violated, else 5 if one is unknown or there was none, else 0."""
+    """Return 4 if any run is violated, else 5 if any is unknown or none ran, else 0."""
     outcomes = {result.outcome for result in results}
     if Outcome.VIOLATED.value in outcomes:
         return 4
@@ -183,7 +186,7 @@ def matrix_exit_code(results: Sequence[CellResult]) -> int:
 
 
 def table(results: Sequence[CellResult]) -> list[tuple[str, ...]]:
-    """Returns the summary: a head and a line for each cell."""
+    """Return the summary table: a header row and one row per cell."""
     rows: list[tuple[str, ...]] = [
         ("cell", "verdict", "operations", "faults bit", "leader changes", "longest pause", "s")
     ]

@@ -1,4 +1,4 @@
-"""What a run is asked to do."""
+"""The options of a run."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ RESULTS = Path("jepsen-results")
 
 @dataclass(frozen=True, kw_only=True)
 class RunOptions:
-    """One run.
+    """The options of one run.
 
     Attributes:
-        workload: A name in `workloads.registry`.
-        nemeses: Names in `nemeses.registry`; none: no fault.
-        time_s: Length of the load phase.
-        seed: Of every choice: faults, targets, times, operations. (The interleaving of real
-            processes is the machine's; equal seeds make like runs, not equal ones.)
-        rate: Operations a second wanted, all clients together; 0: as many as go.
-        target: Aim of every fault, or empty.
-        nameserver: Of a foreign cluster, which is then neither started nor harmed.
-        out: Where the run's folder is made.
-        plant: Name of a control (`controls.CONTROLS`), whose fault is planted.
-        keep_data: Keep the replicas' data even if the verdict is valid.
+        workload: A name from `workloads.registry`.
+        nemeses: Names from `nemeses.registry`; empty for a run without faults.
+        time_s: The duration of the load phase.
+        seed: The seed for faults, targets, timing and operations. The scheduling of real
+            processes is not deterministic, so equal seeds give similar but not identical runs.
+        rate: The target operations per second of all clients together; 0 is unlimited.
+        target: The target of every fault, or "" for random targets.
+        nameserver: The address of an external cluster, which is neither started nor disrupted.
+        out: The parent directory of the run's folder.
+        plant: The name of a control in `controls.CONTROLS` whose fault is planted.
+        keep_data: Whether to keep the replicas' data even if no rule is violated.
     """
 
     workload: str = "W1"

@@ -1,4 +1,4 @@
-"""The harness's own part of a history, and putting all parts together."""
+"""The harness's own history records, and the merging of partial histories."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from jepsen_tests.nemeses.base import Injection
 
 
 class RunLog:
-    """Phases, faults and notes as they happen. Any thread may write."""
+    """Writer of phase, fault and note records. Writes are thread-safe."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -24,19 +24,19 @@ class RunLog:
         self.notes: list[Note] = []
 
     def phase(self, name: str) -> int:
-        """Notes that a phase begins now; returns the time."""
+        """Record the start of a phase and return its timestamp."""
         record = Phase(name=name, t=time.monotonic_ns())
         self.phases.append(record)
         self._write(record)
         return record.t
 
     def note(self, record: Note) -> None:
-        """Writes a note."""
+        """Record a timeline annotation."""
         self.notes.append(record)
         self._write(record)
 
     def begin_fault(self, name: str, injection: Injection, inv: int) -> int:
-        """Writes that a fault began; returns its id."""
+        """Record the start of a fault and return its id."""
         self._ids += 1
         fault = Fault(
             id=self._ids,
@@ -50,23 +50,23 @@ class RunLog:
         return fault.id
 
     def end_fault(self, fault_id: int, injection: Injection) -> Fault:
-        """Writes that a fault ended, with its proof."""
+        """Record the end of a fault, with its proof."""
         fault = self.faults[fault_id]
         fault.ret = time.monotonic_ns()
-        fault.bit = injection.bit
+        fault.bit = injection.took_effect
         fault.proof = dict(injection.proof)
         self._write(fault)
         return fault
 
     def leaders_after_fault(self, fault_id: int, leaders: list[str]) -> None:
-        """Adds to a fault's proof who came to lead because of it."""
+        """Add the leaders elected during a fault to its proof."""
         if leaders:
             fault = self.faults[fault_id]
             fault.proof["newLeaders"] = leaders
             self._write(fault)
 
     def close(self) -> None:
-        """Ends the file."""
+        """Close the file."""
         with self._lock:
             self._writer.close()
 
@@ -77,7 +77,7 @@ class RunLog:
 
 
 def merge_histories(target: Path, meta: Meta, parts: Iterable[Path]) -> int:
-    """Puts a history together; returns its size in bytes. A torn last line is left out."""
+    """Concatenate partial histories, dropping torn last lines, and return the size in bytes."""
     with target.open("wb") as out:
         out.write(encode_record(meta) + b"\n")
         for part in parts:

@@ -1,4 +1,4 @@
-"""What came out of one run."""
+"""The result of a run."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from jepsen_tests.history import Fault
 
 @dataclass
 class RunResult:
-    """What came out.
+    """The verdict and figures of one run.
 
     Attributes:
         outcome: `valid`, `violated` or `unknown`.
-        reasons: Why it is unknown, in words; those of the harness before those of the checkers.
-        skipped: Faults asked for that could not be done, with the reason.
-        figures: Operations, rates, leader changes and the like.
+        reasons: Why the outcome is unknown; the harness's reasons precede the checkers'.
+        skipped: The requested nemeses that were unavailable, with the reason for each.
+        figures: Operation counts, rates, leader changes and similar statistics.
     """
 
     folder: Path
@@ -30,7 +30,7 @@ class RunResult:
     faults: list[Fault] = field(default_factory=list)
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the result for programs."""
+        """Return the result as a JSON-serializable dict."""
         return {
             **(self.verdict.to_dict() if self.verdict is not None else {}),
             "verdict": self.outcome.value,

@@ -1,4 +1,4 @@
-"""Runs one workload under faults on a cluster of real processes, and judges what happened."""
+"""Runner that tests a cluster of real processes with one workload and checks the history."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ CLOCK_SKEW_MS_MAX = 600_000
 _STOP_S = 15.0
 _SETTLE_S = 75.0
 _HEALTHY_S = 60.0
-_PLANTED_HEALTHY_S = 8.0  # a broken replica may well never come back
+_PLANTED_HEALTHY_S = 8.0  # a replica with a planted fault may never recover
 _DRAIN_S = 100.0
 _FINAL_S = 120.0
-_BREAK_OFF_S = 5.0  # for every operation to end and be written down
+_BREAK_OFF_S = 5.0  # time for open operations to complete and be recorded
 _PROGRESS_S = 1.0
 _HARNESS_BROKER = "jepsen_tests.hosts.broker"
 _SETTINGS: dict[str, Any] = {"store": {"segment_bytes": 16 * 1024 * 1024}}
@@ -65,16 +65,16 @@ Say = Callable[[str], None]
 
 
 def run(options: RunOptions, say: Say, *, capabilities: Capabilities | None = None) -> RunResult:
-    """Does one run.
+    """Execute one run and return its result.
 
     Args:
-        options: What to do.
-        say: Shows a line of progress.
-        capabilities: What this machine lets us do; found out if not given.
+        options: The workload, nemeses and other parameters.
+        report: Called with each line of progress output.
+        capabilities: This machine's capabilities; probed if None.
 
     Raises:
-        HarnessError: The run could not be done, so there is nothing to judge.
-        RunStoppedError: A signal ended it. Everything was cleaned up.
+        HarnessError: The run could not be set up, so there is no history to check.
+        RunStoppedError: A signal stopped the run. Cleanup has completed.
     """
     workload = find_workload(options.workload)
     if options.nameserver and not workload.foreign:
@@ -88,7 +88,9 @@ def run(options: RunOptions, say: Say, *, capabilities: Capabilities | None = No
     if options.plant == "K19":
         nemeses = [ToothlessNemesis()]
     if options.nemeses and not nemeses:
-        result = _not_available(folder, options, "none of the faults can be done")
+        result = _not_available(
+            folder, options, ("none of the requested nemeses can run on this machine")
+        )
         result.skipped = skipped
         return result
     with CleanUp() as clean_up:
@@ -99,7 +101,7 @@ def run(options: RunOptions, say: Say, *, capabilities: Capabilities | None = No
 
 @dataclass(frozen=True)
 class Attempt:
-    """One of many runs: what came out, or why it could not be done."""
+    """The result of one run in a series, or the reason it could not be completed."""
 
     seconds: float
     result: RunResult | None = None
@@ -107,10 +109,10 @@ class Attempt:
 
 
 def attempt(work: Callable[[], RunResult]) -> Attempt:
-    """Does a run whose failure shall not end those after it.
+    """Call `work` and capture its error, so that later runs can continue.
 
     Raises:
-        RunStoppedError: A signal ended it.
+        RunStoppedError: A signal stopped the run.
     """
     begin = time.monotonic()
     try:
@@ -118,7 +120,7 @@ def attempt(work: Callable[[], RunResult]) -> Attempt:
     except RunStoppedError:
         raise
     except DLedgerError as error:
-        return Attempt(time.monotonic() - begin, None, f"the run could not be done: {error}")
+        return Attempt(time.monotonic() - begin, None, f"the run could not be completed: {error}")
     return Attempt(time.monotonic() - begin, result)
 
 
@@ -165,7 +167,7 @@ class _Run:
         self.figures: dict[str, Any] = {}
         self._begin_ns = time.monotonic_ns()
         self._shown_at = 0.0
-        self.mortality: Mortality | None = None  # while the load lasts
+        self.mortality: Mortality | None = None  # set only during the load
         self._build()
 
     def _build(self) -> None:
@@ -208,7 +210,7 @@ class _Run:
     # --- phases -----------------------------------------------------------------------------------
 
     def execute(self) -> None:
-        """Runs all phases; what goes wrong after the set-up becomes a reason for `unknown`."""
+        """Run all phases. A harness error after setup becomes a reason for `unknown`."""
         self.log.phase("setup")
         self.cluster.prepare()
         self.clean_up.add("cluster", self.cluster.stop_all)
@@ -227,7 +229,7 @@ class _Run:
         except HarnessError as error:
             self.problems.append(str(error))
             self.say(f"harness: {error}")
-            # Killed at work, a client leaves messages that are missing in its history: phantoms.
+            # Stop gracefully: a killed client leaves unrecorded sends, which look like phantoms.
             self.pool.stop(_BREAK_OFF_S, *Stage)
         self.monitor.stop()
         self.log.phase("end")
@@ -322,7 +324,7 @@ class _Run:
     # --- progress ------------------------------------------------------------------------------
 
     def say(self, text: str) -> None:
-        """Shows a line with the time since the load began."""
+        """Report a line of progress, prefixed with the time since the load started."""
         at = (time.monotonic_ns() - getattr(self, "load_begin_ns", self._begin_ns)) / 1e9
         self._say_line(f"[{at:6.1f} s] {text}")
 
@@ -347,14 +349,14 @@ class _Run:
             if (seen := self.monitor.current(group)) is not None
         )
         self.say(
-            f"{shown['ok']:,} ok, {shown['info']:,} unknown, {shown['fail']:,} refused; "
-            f"leader {leaders or '?'}"
+            f"{shown['ok']:,} ok, {shown['info']:,} indeterminate, {shown['fail']:,} "
+            f"failed; leader {leaders or '?'}"
         )
 
     # --- after the run -------------------------------------------------------------------------
 
     def conclude(self, skipped: dict[str, str]) -> RunResult:
-        """Puts the history together, judges it, and writes the report."""
+        """Merge and check the history, then write the report."""
         self.log.close()
         parts = [self.log.path, *sorted((self.folder / "workers").glob("history-*.jsonl"))]
         history = self.folder / "history.jsonl"
@@ -385,7 +387,7 @@ class _Run:
         return result
 
     def _promises(self) -> dict[str, Any]:
-        """Returns what is promised of times: little, where a fault moves the brokers' clocks."""
+        """Return the `Meta` guarantees, with timing relaxed if a nemesis skews the clocks."""
         if any(nemesis.needs_clock for nemesis in self.nemeses):
             return {"delay_tolerance_ms": CLOCK_SKEW_MS_MAX}
         return dict(self.workload.promises)
@@ -414,7 +416,7 @@ class _Run:
 
 
 def _settings(workload: Workload, nemeses: list[Nemesis]) -> dict[str, Any]:
-    """Returns what every `broker.toml` says, with what the workload and the faults need."""
+    """Return the broker settings, merged with those that the workload and nemeses require."""
     found: dict[str, Any] = {section: dict(table) for section, table in _SETTINGS.items()}
     for wanted in (workload.settings, *(nemesis.settings for nemesis in nemeses)):
         for name, value in wanted.items():
@@ -426,7 +428,7 @@ def _settings(workload: Workload, nemeses: list[Nemesis]) -> dict[str, Any]:
 
 
 def versions() -> dict[str, str]:
-    """Returns the versions of all that a run depends on."""
+    """Return the versions of the tools and libraries that a run depends on."""
     found = tool_versions()
     for name in ("dledger-mq", "pysyncobj", "lmdb", "msgspec", "uvloop"):
         with contextlib.suppress(ImportError):
@@ -443,7 +445,7 @@ def _make_folder(options: RunOptions) -> Path:
     try:
         folder.mkdir(parents=True)
     except OSError as error:
-        raise HarnessError(f"cannot make {folder}: {error.strerror}") from error
+        raise HarnessError(f"cannot create {folder}: {error.strerror}") from error
     return folder
 
 
@@ -455,13 +457,13 @@ def _not_available(folder: Path, options: RunOptions, reason: str) -> RunResult:
 
 
 def say_to_stderr(text: str) -> None:
-    """Shows a line of progress on standard error."""
+    """Write a line of progress to stderr."""
     sys.stderr.write(text + "\n")
     sys.stderr.flush()
 
 
 def exit_code(result: RunResult) -> int:
-    """Returns 0 for valid, 4 for violated, 5 for unknown."""
+    """Return 0 for valid, 4 for violated, 5 for unknown."""
     return {Outcome.VALID: 0, Outcome.VIOLATED: 4, Outcome.UNKNOWN: 5}[result.outcome]
 
 

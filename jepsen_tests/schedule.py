@@ -1,4 +1,4 @@
-"""Faults one after the other for as long as a run lasts, each written down with its proof."""
+"""The fault schedule of a run: sequential faults, each recorded with its proof."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _RECOVER_S = 20.0
 
 
 class Schedule:
-    """Injects faults in the calling thread."""
+    """Scheduler that injects faults from the calling thread."""
 
     def __init__(
         self,
@@ -30,11 +30,11 @@ class Schedule:
         say: Callable[[str], None],
         check: Callable[[], None],
     ) -> None:
-        """Prepares.
+        """Initialize the schedule.
 
         Args:
-            say: Shows a line of progress.
-            check: Called often; raises to end the run.
+            report: Called with each line of progress output.
+            check: Called frequently; raises to abort the run.
         """
         self._bench = bench
         self._log = log
@@ -45,10 +45,10 @@ class Schedule:
         self._turn = 0
 
     def run(self, until: float) -> None:
-        """Injects until a time of the monotonic clock, and leaves nothing broken.
+        """Inject and heal faults until the monotonic time `until`.
 
-        A run without a fault that was asked for shows nothing, so each gets its turn once: held
-        as short as it may be when time is short, and up to `OVERTIME_S` late.
+        A run is inconclusive unless every requested nemesis ran, so each runs at least once. If
+        time is short, its fault gets the minimum duration and may start up to `OVERTIME_S` late.
         """
         self._sleep(min(WARM_UP_S, max(0.0, until - time.monotonic())))
         while self._nemeses:
@@ -68,7 +68,7 @@ class Schedule:
         self._sleep(max(0.0, until - time.monotonic()))
 
     def _next(self) -> Nemesis:
-        # All in turn, so that a short run has seen each; by chance after the first round.
+        # Run each nemesis once, so that short runs cover all of them; then choose at random.
         self._turn += 1
         if self._turn <= len(self._nemeses):
             return self._nemeses[self._turn - 1]
@@ -95,16 +95,16 @@ class Schedule:
             injection.proof["failed"] = str(error)
             self._trouble(nemesis, "could not end", error)
         fault = self._log.end_fault(fault_id, injection)
-        verdict = {True: "bit", False: "DID NOT BITE", None: "bite unproven"}[fault.bit]
+        verdict = {True: "took effect", False: "NO EFFECT", None: "effect unproven"}[fault.bit]
         self._say(f"{nemesis.name} ended: {verdict} {fault.proof}")
 
     def _new_leaders(self, inv: int) -> list[str]:
-        """Who came to lead from the beginning of a fault until the cluster had recovered."""
+        """Return the leaders elected between the start of a fault and the cluster's recovery."""
         seen = self._bench.monitor.changes_within(inv, time.monotonic_ns())
         return [f"{leader.leader} (term {leader.term})" for leader in seen]
 
     def _recover(self) -> None:
-        """Waits until the cluster serves again; if it does not, the load goes on all the same."""
+        """Wait until the cluster serves again. On timeout, record a note and continue."""
         begin = time.monotonic()
         while time.monotonic() - begin < _RECOVER_S:
             status = self._bench.cluster.status(0.3)

@@ -1,10 +1,12 @@
-"""A disk in memory that can lose power, die with the process, fill up and fail.
+"""An in-memory file system that simulates power loss, process crashes, full disks and errors.
 
-It is what `dledger.clock.ManualClock` is to clocks: the same store code runs on it in tests and in
-simulations. It is meaner than a real disk where that is cheap: a loss of power keeps any subset of
-the unsynced sectors, and any subset of the unsynced names, in any order. A name that was not synced
-may be gone although its file was. After a sync that failed, what it should have written is never
-written, though reads show it and later syncs succeed: so does Linux.
+Like `dledger.clock.ManualClock` for time, it lets tests and simulations run the real store code. It
+is more adversarial than a real disk where that is cheap:
+
+* A power loss keeps an arbitrary subset of the unsynced sectors and directory changes.
+* A synced file can vanish if its directory was not synced.
+* As on Linux, the data of a failed sync is never written, although reads return it and later
+  syncs succeed.
 """
 
 from __future__ import annotations
@@ -23,19 +25,19 @@ SECTOR_BYTES = 512
 
 
 class PowerLossError(Exception):
-    """The simulated machine is off. Not an `OSError`: no code may survive it."""
+    """The simulated machine is off. Not an `OSError`, so that no error handler catches it."""
 
 
 @dataclass(eq=False)
 class _Inode:
     data: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
-    # Since the last sync, in order: (position, bytes) written, or (-1, b"") with a new size.
+    # Unsynced changes, in order: (position, data, 0) for a write, (-1, b"", size) for a resize.
     pending: list[tuple[int, bytes, int]] = field(default_factory=list)
-    has_lost: bool = False  # `data` shows more than the disk will ever get
+    has_lost: bool = False  # a failed sync dropped writes that `data` still shows
 
     def resize(self, size_bytes: int) -> None:
-        # A new buffer each time, as mappings pin the old one.
+        # Allocate a new buffer, because mappings pin the old one.
         before, self.data = self.data, bytearray(size_bytes)
         kept = min(len(before), size_bytes)
         with memoryview(before) as view:
@@ -43,7 +45,7 @@ class _Inode:
         self.pending.append((-1, b"", size_bytes))
 
     def settle(self) -> None:
-        """Makes content and length durable."""
+        """Make the content and length durable."""
         if self.has_lost:
             for position, written, size_bytes in self.pending:
                 if position < 0:
@@ -55,7 +57,7 @@ class _Inode:
         if len(self.durable) == len(self.data):
             for position, written, _ in self.pending:
                 if position < 0:
-                    break  # it had another size meanwhile
+                    break  # resized since the last sync
                 self.durable[position : position + len(written)] = written
             else:
                 self.pending.clear()
@@ -64,7 +66,7 @@ class _Inode:
         self.pending.clear()
 
     def lose(self) -> None:
-        """Forgets what was to be written, but for the length."""
+        """Drop the pending writes, but keep the pending resizes."""
         self.pending = [change for change in self.pending if change[0] < 0]
         self.has_lost = True
 
@@ -73,17 +75,17 @@ class _Inode:
 class _NameChange:
     path: Path
     inode: _Inode | None  # None: removed
-    source: Path | None = None  # of a rename
+    source: Path | None = None  # the old path of a rename
 
 
 class SimulatedFileSystem:
-    """A `FileSystem` in memory.
+    """An in-memory `FileSystem`.
 
     Attributes:
-        on_call: Called before each changing operation with its name and path; may raise an
-            `OSError` to let it fail, or `PowerLossError`.
-        calls: How many changing operations there have been.
-        ignores_sync: A broken disk that reports syncs it has not done: for positive controls.
+        on_call: Called with the name and path of each mutating operation before it runs. It
+            may raise `OSError` to fail the operation, or `PowerLossError`.
+        calls: The number of mutating operations so far.
+        ignores_sync: Whether syncs succeed without persisting anything, for positive controls.
     """
 
     def __init__(self, *, capacity_bytes: int = 1 << 40, ignores_sync: bool = False) -> None:
@@ -100,10 +102,10 @@ class SimulatedFileSystem:
         self._next_file = 3
         self._locks: set[Path] = set()
 
-    # --- what a simulation does -----------------------------------------------------------------
+    # --- fault injection ---
 
     def process_death(self) -> SimulatedFileSystem:
-        """Returns the disk as the next process finds it: all that was written is there."""
+        """Simulate a process crash and return the file system, with all writes intact."""
         self._is_off = True
         after = SimulatedFileSystem(
             capacity_bytes=self.capacity_bytes, ignores_sync=self.ignores_sync
@@ -115,13 +117,13 @@ class SimulatedFileSystem:
         return after
 
     def power_loss(self, random: Random) -> SimulatedFileSystem:
-        """Returns the disk as it is found after the machine was switched off just now."""
+        """Simulate a power loss and return the file system as found after the reboot."""
         self._is_off = True
         after = SimulatedFileSystem(
             capacity_bytes=self.capacity_bytes, ignores_sync=self.ignores_sync
         )
         after._directories = set(self._directories)
-        # How much of what is pending gets lost: nothing, all, or anything in between.
+        # The probability that each unsynced change survives.
         survival = random.choice((0.0, 0.2, 0.5, 0.8, 0.98, 1.0))
         names = dict(self._durable_names)
         for change in self._changes:
@@ -137,27 +139,27 @@ class SimulatedFileSystem:
         return after
 
     def flip_bit(self, path: Path, position: int, bit: int = 0) -> None:
-        """Damages a file on disk."""
+        """Flip one bit of a file, durably."""
         inode = self._names[path]
         inode.data[position] ^= 1 << bit
         inode.durable = bytearray(inode.data)
 
     def content(self, path: Path) -> bytes:
-        """Returns a file's bytes."""
+        """Return a file's content."""
         return bytes(self._names[path].data)
 
     # --- FileSystem -----------------------------------------------------------------------------
 
     def make_directory(self, path: Path) -> None:
-        """Creates a directory, durably."""
+        """Create a directory, durably."""
         self._directories.add(path)
 
     def list_directory(self, path: Path) -> list[str]:
-        """Returns the names in a directory, sorted."""
+        """Return the sorted names in a directory."""
         return sorted(name.name for name in self._names if name.parent == path)
 
     def create(self, path: Path, size_bytes: int) -> int:
-        """Creates a file of zeros."""
+        """Create a zero-filled file and return its descriptor."""
         self._call("create", path)
         if path in self._names:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
@@ -169,24 +171,24 @@ class SimulatedFileSystem:
         return self._hand_out(path, inode)
 
     def open(self, path: Path) -> int:
-        """Opens a file."""
+        """Open a file and return its descriptor."""
         self._check_power()
         if path not in self._names:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         return self._hand_out(path, self._names[path])
 
     def close(self, file: int) -> None:
-        """Closes a file."""
+        """Close a file."""
         if file not in self._open:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
         del self._open[file]
 
     def size(self, file: int) -> int:
-        """Returns a file's length."""
+        """Return a file's length."""
         return len(self._inode(file).data)
 
     def allocate(self, file: int, size_bytes: int) -> None:
-        """Extends a file with zeros."""
+        """Extend a file with zeros."""
         self._call("allocate", self._path(file))
         inode = self._inode(file)
         if size_bytes > len(inode.data):
@@ -194,7 +196,7 @@ class SimulatedFileSystem:
             inode.resize(size_bytes)
 
     def write(self, file: int, position: int, buffers: Sequence[Buffer]) -> None:
-        """Writes within the file, or extends it."""
+        """Write at `position`, extending the file if necessary."""
         path, inode = self._opened(file)
         self._call("write", path)
         data = b"".join(buffers)
@@ -205,11 +207,11 @@ class SimulatedFileSystem:
         inode.pending.append((position, data, 0))
 
     def read(self, file: int, position: int, size_bytes: int) -> bytes:
-        """Returns bytes of a file."""
+        """Read up to `size_bytes` at `position`."""
         return bytes(self._inode(file).data[position : position + size_bytes])
 
     def sync(self, file: int) -> None:
-        """Makes content and length durable."""
+        """Make a file's content and length durable."""
         path, inode = self._opened(file)
         try:
             self._call("sync", path)
@@ -220,35 +222,35 @@ class SimulatedFileSystem:
             inode.settle()
 
     def truncate(self, file: int, size_bytes: int) -> None:
-        """Cuts or extends a file."""
+        """Truncate or extend a file."""
         self._call("truncate", self._path(file))
         inode = self._inode(file)
         if size_bytes != len(inode.data):
             inode.resize(size_bytes)
 
     def map(self, file: int, size_bytes: int) -> Mapping:
-        """Returns a window on the file's current buffer; resizing the file detaches it."""
+        """Return a view of the file's current buffer; resizing the file detaches the view."""
         inode = self._inode(file)
         if not 0 < size_bytes <= len(inode.data):
             raise ValueError(f"cannot map {size_bytes} of {len(inode.data)} bytes")
         return _SimulatedMapping(inode.data, size_bytes)
 
     def rename(self, source: Path, target: Path) -> None:
-        """Renames a file."""
+        """Rename a file."""
         self._call("rename", target)
         if source not in self._names:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(source))
         self._change(_NameChange(target, self._names[source], source))
 
     def remove(self, path: Path) -> None:
-        """Removes a file."""
+        """Remove a file."""
         self._call("remove", path)
         if path not in self._names:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         self._change(_NameChange(path, None))
 
     def sync_directory(self, path: Path) -> None:
-        """Makes the names in a directory durable."""
+        """Make a directory's entries durable."""
         self._call("sync_directory", path)
         if self.ignores_sync:
             return
@@ -258,12 +260,12 @@ class SimulatedFileSystem:
         self._changes = [change for change in self._changes if change.path.parent != path]
 
     def free_bytes(self, path: Path) -> int:
-        """Returns the space left."""
+        """Return the free space."""
         self._check_power()
         return self.capacity_bytes - sum(len(inode.data) for inode in self._names.values())
 
     def lock(self, path: Path) -> FileLock:
-        """Takes a lock that dies with this object."""
+        """Acquire a lock that does not survive a simulated crash."""
         self._check_power()
         if path in self._locks:
             raise DataDirectoryLockedError(f"data directory {path.parent} is in use")
@@ -344,7 +346,7 @@ def _surviving(inode: _Inode, random: Random, survival: float) -> bytes:
     sizes_survive = True
     for position, written, size_bytes in inode.pending:
         if position < 0:
-            # Changes of size are metadata, which file systems keep in order.
+            # Size changes are metadata, which file systems persist in order.
             sizes_survive = sizes_survive and random.random() < survival
             if sizes_survive:
                 data = data[:size_bytes].ljust(size_bytes, b"\0")

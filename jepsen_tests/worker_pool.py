@@ -1,4 +1,4 @@
-"""The client processes of a run, as the harness sees them."""
+"""Management of a run's worker (client) processes."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ _READY_S = 20.0
 
 
 class WorkerProcess:
-    """One client process; its counters are read by a thread of their own."""
+    """One worker process, with a thread that reads its counters."""
 
     def __init__(self, plan: WorkerPlan, prefix: tuple[str, ...], directory: Path) -> None:
-        """Starts it.
+        """Start the worker.
 
         Args:
-            plan: What it shall do.
-            prefix: Puts it on its host.
-            directory: For its plan and its log.
+            plan: The worker's configuration.
+            prefix: The command prefix that runs it on its host.
+            directory: The directory for its plan and log files.
         """
         self.plan = plan
         self.counts: Counter[str] = Counter()
@@ -50,19 +50,19 @@ class WorkerProcess:
             )
         output = self._child.stdout
         if output is None:
-            raise HarnessError("a worker has no output")
+            raise HarnessError("the worker has no stdout pipe")
         threading.Thread(target=self._read, args=(output,), daemon=True).start()
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process id."""
         return self._child.pid
 
     def wait_ready(self, timeout_s: float = _READY_S) -> None:
-        """Waits until it has started.
+        """Wait until the worker has started.
 
         Raises:
-            HarnessError: It ended or takes too long.
+            HarnessError: The worker exited or the timeout expired.
         """
         deadline = time.monotonic() + timeout_s
         while not self._ready.wait(0.05):
@@ -70,13 +70,13 @@ class WorkerProcess:
                 raise HarnessError(f"{self._log.stem} did not start: {self.tail()}")
 
     def ask_stop(self) -> None:
-        """Tells it to end after the operations under way."""
+        """Signal the worker to exit once its operations in flight complete."""
         if self._child.stdin is not None:
             with contextlib.suppress(OSError):
                 self._child.stdin.close()
 
     def wait_done(self, timeout_s: float) -> int:
-        """Waits for its end; kills it if that takes too long; returns the exit code."""
+        """Wait for the worker to exit, killing it on timeout, and return its exit code."""
         try:
             return self._child.wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -84,19 +84,19 @@ class WorkerProcess:
             return self._child.wait(5.0)
 
     def kill(self) -> None:
-        """Ends it at once, if it still runs."""
+        """Kill the worker if it is running."""
         if self._child.poll() is None:
             self._child.kill()
             self._child.wait(5.0)
-        self.ask_stop()  # closes our end of its input
+        self.ask_stop()  # closes the stdin pipe
 
     @property
     def is_running(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the process is running."""
         return self._child.poll() is None
 
     def tail(self) -> str:
-        """Returns the last line of its log."""
+        """Return the last line of the worker's log."""
         text = self._log.read_text(encoding="utf-8", errors="replace").strip()
         return text.splitlines()[-1] if text else "no message"
 
@@ -112,15 +112,15 @@ class WorkerProcess:
 
 
 class CommandHosts(Protocol):
-    """Where commands can be run."""
+    """Hosts on which commands can run."""
 
     def command_prefix(self, host: str) -> tuple[str, ...]:
-        """Returns what stands before a command so that it runs on the host."""
+        """Return the prefix that runs a command on `host`."""
         ...
 
 
 class WorkerPool:
-    """All client processes of a run."""
+    """All worker processes of a run."""
 
     def __init__(self, network: CommandHosts, directory: Path) -> None:
         self._network = network
@@ -129,10 +129,10 @@ class WorkerPool:
         self.workers: list[WorkerProcess] = []
 
     def start(self, *plans: WorkerPlan) -> list[WorkerProcess]:
-        """Starts client processes, all at once, and waits until they work.
+        """Start workers concurrently and wait until they are ready.
 
         Raises:
-            HarnessError: One ended or takes too long.
+            HarnessError: A worker exited or did not start in time.
         """
         started = [
             WorkerProcess(plan, self._network.command_prefix(plan.host), self._directory)
@@ -144,17 +144,17 @@ class WorkerPool:
         return started
 
     def replace(self, old: WorkerProcess, plan: WorkerPlan) -> WorkerProcess:
-        """Starts a client process in place of one that was killed; does not wait for it."""
+        """Start a replacement for a killed worker, without waiting until it is ready."""
         old.is_replaced = True
         worker = WorkerProcess(plan, self._network.command_prefix(plan.host), self._directory)
         self.workers.append(worker)
         return worker
 
     def run(self, plan: WorkerPlan, timeout_s: float) -> None:
-        """Runs a client process to its end.
+        """Run a worker to completion.
 
         Raises:
-            HarnessError: It failed.
+            HarnessError: The worker failed.
         """
         [worker] = self.start(plan)
         code = worker.wait_done(timeout_s)
@@ -162,22 +162,20 @@ class WorkerPool:
             raise HarnessError(f"{plan.kind} failed ({code}): {worker.tail()}")
 
     def pids(self) -> dict[str, int]:
-        """Returns the pid of the process that runs on each host."""
+        """Return the pid of the running worker on each host."""
         return {worker.plan.host: worker.pid for worker in self.workers if worker.is_running}
 
     def counts(self) -> Counter[str]:
-        """Returns the sum of all counters."""
+        """Return the sum of all workers' counters."""
         total: Counter[str] = Counter()
         for worker in self.workers:
             total.update(worker.counts)
         return total
 
     def stop(self, timeout_s: float, *stages: Stage) -> dict[str, str]:
-        """Ends workers in order; returns those that did not end well.
+        """Stop the workers of `stages` and return an error message for each that failed.
 
-        Args:
-            timeout_s: Those that take longer are killed.
-            stages: The workers that end in one of them.
+        Workers that have not exited after `timeout_s` are killed.
         """
         running = [
             worker
@@ -196,7 +194,7 @@ class WorkerPool:
         return bad
 
     def failed(self) -> str:
-        """Returns what is wrong with a worker that ended too early; empty if none did."""
+        """Return an error message if a worker exited prematurely, else ""."""
         for worker in self.workers:
             if worker.is_replaced or worker.plan.kind in ("setup", "final"):
                 continue
@@ -205,6 +203,6 @@ class WorkerPool:
         return ""
 
     def kill(self) -> None:
-        """Ends all at once."""
+        """Kill all workers."""
         for worker in self.workers:
             worker.kill()

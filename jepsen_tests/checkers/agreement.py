@@ -1,8 +1,8 @@
-"""Do the fast checkers agree with a brute-force search?
+"""Cross-check of the fast checkers against a brute-force search.
 
-Run as `python -m jepsen_tests.checkers.agreement`. Random short histories, legal and spoiled, are
-judged twice: by the rules and by a Wing-Gong search over a model. Long histories of a correct log
-must never be found guilty.
+Run as `python -m jepsen_tests.checkers.agreement`. Short random histories, valid or mutated, are
+checked both by the rules and by a Wing-Gong search over a model. Long histories of a correct log
+must produce no violation.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from jepsen_tests.history import AnyRecord, Append, BatchAppend, Commit, Fetch, 
 
 
 class LogModel:
-    """A log with idempotent producers, one operation at a time."""
+    """Sequential model of a log with idempotent producers."""
 
     initial: Hashable = ((), ())
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         log, keys = state
         if operation.f == "read":
             if self._shows(log, operation.result):
@@ -57,12 +57,12 @@ class LogModel:
 
 
 class MaxModel:
-    """A register that keeps the largest value."""
+    """Sequential model of a max-register."""
 
     initial: Hashable = 0
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         if operation.f == "commit":
             yield max(state, operation.args[0])
         elif operation.result == state:
@@ -70,7 +70,7 @@ class MaxModel:
 
 
 def fast_verdict(history: Sequence[AnyRecord], meta: Meta | None = None) -> list[Violation]:
-    """Judges the log operations of a history by the rules."""
+    """Check the log operations of a history with rules C1 to C5."""
     gathered = LogHistory()
     gathered.meta = meta or Meta()
     for number, record in enumerate(history):
@@ -84,7 +84,7 @@ def fast_verdict(history: Sequence[AnyRecord], meta: Meta | None = None) -> list
 
 
 def slow_verdict(history: Sequence[AnyRecord], meta: Meta | None = None) -> bool | None:
-    """Judges the log operations of one queue by brute force; None if that takes too long."""
+    """Return whether one queue's history is linearizable, or None if the search gives up."""
     operations: list[Operation] = []
     records: list[Append | BatchAppend | Read] = []
     for number, record in enumerate(history):
@@ -115,7 +115,10 @@ def slow_verdict(history: Sequence[AnyRecord], meta: Meta | None = None) -> bool
 def _session_before(
     records: Sequence[Append | BatchAppend | Read], late: int, read: Read, meta: Meta | None
 ) -> int:
-    """Returns what a session promises: earlier eventual reads, and own writes if promised."""
+    """Return the bit set of operations that session guarantees order before `read`.
+
+    These are the process's earlier eventual reads and, with `read_your_writes`, its writes.
+    """
     bits = 0
     for early, record in enumerate(records):
         if early == late or record.process != read.process:
@@ -129,7 +132,7 @@ def _session_before(
 
 
 def random_shape(random: Random) -> Shape:
-    """Returns the shape of a short history."""
+    """Return random parameters for a short history."""
     return Shape(
         operations=random.randrange(3, 13),
         processes=random.randrange(2, 6),
@@ -143,7 +146,7 @@ def random_shape(random: Random) -> Shape:
 
 
 def compare_logs(seed: int) -> tuple[bool, bool]:
-    """Judges one random history both ways; returns (agreed, legal)."""
+    """Check one random log history with both methods and return (agreed, legal)."""
     random = Random(seed)
     shape = random_shape(random)
     history = CorrectLog(random, shape).run()
@@ -157,7 +160,7 @@ def compare_logs(seed: int) -> tuple[bool, bool]:
 
 
 def compare_registers(seed: int) -> tuple[bool, bool]:
-    """Judges one random history of commits and fetches both ways; returns (agreed, legal)."""
+    """Check one random max-register history with both methods and return (agreed, legal)."""
     random = Random(seed)
     history = random_commits(random)
     register = MaxRegister("g")
@@ -179,7 +182,7 @@ def compare_registers(seed: int) -> tuple[bool, bool]:
 
 
 def random_commits(random: Random) -> list[Commit | Fetch]:
-    """Returns a random history of one max-register, nearly legal or not."""
+    """Return a random max-register history, which may or may not be linearizable."""
     history: list[Commit | Fetch] = []
     for process in range(random.randrange(2, 9)):
         inv = random.randrange(40)
@@ -215,7 +218,7 @@ def random_commits(random: Random) -> list[Commit | Fetch]:
 
 
 def false_alarm(seed: int, operations: int = 200) -> list[Violation]:
-    """Judges a long history of a correct log with heavy concurrency; must find nothing."""
+    """Check a long, concurrent history of a correct log and return the false positives."""
     random = Random(seed)
     shape = Shape(
         operations=operations,
@@ -233,11 +236,13 @@ def false_alarm(seed: int, operations: int = 200) -> list[Violation]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the comparisons; returns 1 at the first disagreement, whose seed it prints."""
-    parser = argparse.ArgumentParser(description="compares the checkers with brute force")
-    parser.add_argument("--short", type=int, default=100_000, help="short log histories")
-    parser.add_argument("--registers", type=int, default=100_000, help="max-register histories")
-    parser.add_argument("--long", type=int, default=10_000, help="long legal histories")
+    """Run the comparisons; on the first disagreement, print its seed and return 1."""
+    parser = argparse.ArgumentParser(description="Compare the checkers with a brute-force search.")
+    parser.add_argument("--short", type=int, default=100_000, help="number of short log histories")
+    parser.add_argument(
+        "--registers", type=int, default=100_000, help=("number of max-register histories")
+    )
+    parser.add_argument("--long", type=int, default=10_000, help="number of long valid histories")
     parser.add_argument("--first", type=int, default=0, help="first seed")
     asked = parser.parse_args(arguments)
     for name, count, compare in (

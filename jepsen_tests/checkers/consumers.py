@@ -1,4 +1,7 @@
-"""Rules D1-D3 and D7-D10: what consumer groups are promised, by linear scans after sorting."""
+"""Checkers for the delivery guarantees of consumer groups (rules D1-D3 and D7-D10).
+
+Each rule is a linear scan over events sorted by time.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,11 @@ from jepsen_tests.checkers.events import (
 from jepsen_tests.history import Value
 
 NS_PER_MS = 1_000_000
-RETRY_PREFIX = "%"  # queues of the broker's own topics: %RETRY%group, %DLQ%group
+RETRY_PREFIX = "%"  # prefix of the broker's internal topics: %RETRY%group, %DLQ%group
 
 
 class GroupJudge:
-    """Judges one group (or one consumer of a broadcast group, D9)."""
+    """Checker for one consumer group, or for one consumer of a broadcast group (D9)."""
 
     def __init__(self, history: ConsumerHistory, events: GroupEvents, findings: Findings) -> None:
         self.history = history
@@ -44,11 +47,11 @@ class GroupJudge:
         self.duplicates = 0
 
     def judge(self, visible: set[Value], delivered_anywhere: set[Value]) -> None:
-        """Applies all rules.
+        """Check all rules and add the violations to the findings.
 
         Args:
-            visible: Values that some log shows.
-            delivered_anywhere: Values that any group got.
+            visible: Values observed in any queue.
+            delivered_anywhere: Values delivered to any consumer group.
         """
         self.phantoms()
         if self.info.drained:
@@ -65,7 +68,7 @@ class GroupJudge:
     # --- D10 ---
 
     def phantoms(self) -> None:
-        """D10: only what was sent, and not what certainly failed, is delivered."""
+        """Report deliveries of unsent, failed or unsubscribed messages (D10)."""
         for value, deliveries in self.by_value.items():
             first = deliveries[0]
             message = self.history.messages.get(value)
@@ -84,7 +87,7 @@ class GroupJudge:
     # --- D1 ---
 
     def lost(self, seen: set[Value]) -> None:
-        """D1: every committed message that matches is delivered before the drain ended."""
+        """Report committed, subscribed messages not delivered by the end of the drain (D1)."""
         keys = {
             message.key
             for value in self.by_value
@@ -112,7 +115,7 @@ class GroupJudge:
         for message in missing:
             queue, offset = places.get(message.value, ("", -1))
             if 0 <= offset < self.history.log_lows.get(queue, 0):
-                continue  # retention was quicker than the group
+                continue  # deleted by retention before the group consumed it
             kind = "lost message"
             if queue in got:
                 low, high = min(got[queue]), max(got[queue])
@@ -135,7 +138,7 @@ class GroupJudge:
     # --- D3 per shard ---
 
     def shards(self) -> None:
-        """D3: messages of one shard key arrive first in the order in which they were sent."""
+        """Check that the first deliveries of each shard key are in send order (D3)."""
         shards: dict[str, list[tuple[Delivery, Message]]] = defaultdict(list)
         for deliveries in self.by_value.values():
             message = self.history.messages.get(deliveries[0].value)
@@ -156,17 +159,18 @@ class GroupJudge:
     # --- D7 ---
 
     def repeated(self) -> None:
-        """D7: every further delivery of a message has a cause, and there are not too many."""
+        """Report duplicate deliveries that have no cause or exceed the limit (D7)."""
         last: Delivery | None = None
         for value, deliveries in self.by_value.items():
             places = {(deliveries[0].queue, deliveries[0].offset): deliveries[0]}
             for early, late in pairwise(deliveries):
-                # A retried message may come again from its first queue too, if the offset
-                # committed there was lost: the cause lies after its last delivery from there.
+                # A retried message can also be redelivered from its original queue if the offset
+                # commit there was lost. Search for a cause since the last delivery from that
+                # position.
                 before = places.get((late.queue, late.offset))
                 caused = self._was_retried(value, early.t, late.t, 1)
                 if before is None:
-                    # Each retry puts one copy at a place of its own.
+                    # Each retry stores one copy at a new position.
                     caused = caused or self._was_retried(value, 0, late.t, len(places))
                     caused = caused or self._handed_back_twice(value, late)
                     before = early
@@ -184,7 +188,7 @@ class GroupJudge:
             self.add("D7", "too many duplicates", text, last.number)
 
     def _handed_back_twice(self, value: Value, late: Delivery) -> bool:
-        """Whether a copy may be there because handing back met a fault, and was done again."""
+        """Return whether a fault may have caused the message to be sent back twice."""
         failed = [ending.t for ending in self.ends_of.get(value, ()) if ending.result != "ok"]
         return bool(failed) and self.history.fault_between(min(failed), late.t)
 
@@ -206,14 +210,14 @@ class GroupJudge:
             early.t <= ending.t <= late.t and ending.consumer == early.consumer
             for ending in self.ends_of.get(value, ())
         )
-        return late.attempt > early.attempt and unfinished  # the broker's time-out
+        return late.attempt > early.attempt and unfinished  # redelivery after the broker's timeout
 
     def _owned_together(self, early: Delivery, late: Delivery) -> bool:
-        """Whether both consumers were given the queue, as happens while it changes hands.
+        """Return whether both consumers legitimately owned the queue at the same time.
 
-        Groups without exclusive queues allow that for as long as a rebalance may take, which is
-        promised, or longer if a fault kept one of them from hearing of it. Two that stay owners
-        beside each other are no cause: their group has lost its balance.
+        In an unordered group, ownership may overlap during a rebalance: for up to
+        `Meta.two_owners_ms`, or longer if a fault delayed the notification. Any longer overlap
+        means that the rebalance failed, and does not justify a duplicate.
         """
         if early.consumer == late.consumer:
             return False
@@ -228,7 +232,7 @@ class GroupJudge:
         return end - begin <= limit or self.history.fault_between(begin, end)
 
     def _holding(self, delivery: Delivery) -> tuple[int, int] | None:
-        """Returns from when until when the consumer of a delivery held its queue."""
+        """Return the interval during which the delivery's consumer owned the queue."""
         begin: int | None = None
         for owner in self.owners_of.get(delivery.queue, ()):
             if owner.consumer != delivery.consumer:
@@ -242,14 +246,14 @@ class GroupJudge:
     # --- D8 ---
 
     def retries(self) -> None:
-        """D8: a message ends consumed or dead, not both, within its attempts."""
+        """Check that each message is either consumed or dead-lettered within its attempts (D8)."""
         limit = self.info.max_attempts
         for value, deliveries in self.by_value.items():
             first, last = deliveries[0], deliveries[-1]
             dead = self.events.dead.get(value)
             consumed = next((e for e in self.ends_of.get(value, ()) if e.result == "ok"), None)
             excuses = self._excuses(deliveries)
-            # A redelivery after a lost commit begins to count its attempts anew.
+            # A redelivery after a lost commit restarts the attempt count.
             if limit is not None and len(deliveries) > limit * (1 + excuses):
                 text = f"value {value}: {len(deliveries)} deliveries, {limit} attempts allowed"
                 self.add("D8", "too many attempts", text, first.number, last.number)
@@ -261,10 +265,10 @@ class GroupJudge:
                 self.add("D8", "vanished", text, last.number)
 
     def _excuses(self, deliveries: list[Delivery]) -> int:
-        """Counts the faults and the changes of owner that overlap the life of a message.
+        """Count the faults and ownership changes between a message's first and last delivery.
 
-        Retries come from a queue of their own, which changes owners as any other does. The change
-        may have begun before the message came: then two owners were given the same place.
+        The retry queue changes owners like any other queue. A change that began before the first
+        delivery counts too if both owners received the same offset.
         """
         first, last = deliveries[0], deliveries[-1]
         faults = sum(
@@ -283,7 +287,7 @@ class GroupJudge:
         return faults + changes + twice
 
     def add(self, rule: str, kind: str, text: str, *witnesses: int) -> None:
-        """Reports a violation of this group."""
+        """Report a violation for this group."""
         if self.info.broadcast:
             rule = f"D9/{rule}"
         self.findings.add(rule, kind, f"group {self.name}", text, *witnesses)
@@ -294,7 +298,7 @@ def _place(delivery: Delivery) -> tuple[str, int, int]:
 
 
 class QueueOrder:
-    """Judges D2 and D3 of one group on one queue."""
+    """Checker for commit safety (D2) and delivery order (D3) of one group on one queue."""
 
     def __init__(self, group: GroupJudge, queue: str) -> None:
         self.group = group
@@ -309,7 +313,7 @@ class QueueOrder:
         self.sums = list(accumulate(self.wanted, initial=0))
 
     def judge(self) -> None:
-        """Applies both rules."""
+        """Check both rules and add the violations to the findings."""
         self._commits_after_done()
         self._begins_at_committed()
         if self.group.info.ordered:
@@ -318,25 +322,25 @@ class QueueOrder:
     def _is_wanted(self, value: Value | None) -> bool:
         message = self.group.history.messages.get(value) if value is not None else None
         if message is None:
-            # Of an offset of unknown value a filter may have kept the message back.
+            # The value is unknown, so a tag filter may have excluded the message.
             return not self.group.info.tags
         return self.group.history.wants(self.group.info, message)
 
     def _wanted_between(self, begin: int, end: int) -> int:
-        """Returns how many offsets in [begin, end) the group wants."""
+        """Return the number of offsets in [begin, end) that match the subscription."""
         begin, end = min(begin, len(self.wanted)), min(end, len(self.wanted))
         return self.sums[end] - self.sums[begin] if end > begin else 0
 
     def _base(self) -> int:
-        """Returns where the group began: before it nothing is owed."""
+        """Return the group's initial offset; earlier messages need not be delivered."""
         return self.group.history.first_offsets.get((self.group.name, self.queue), 0)
 
     # --- D2 ---
 
     def _commits_after_done(self) -> None:
-        """D2: when commit(x) begins, every wanted offset below x has been done with."""
+        """Check that all subscribed offsets below x are processed before commit(x) is invoked."""
         if not self.group.info.topics:
-            return  # a group that says of no topic that it consumes it, and only commits
+            return  # the group has no subscription and only commits offsets
         done: dict[int, int] = {}
         for ending in self.endings:
             if ending.result != "suspend":
@@ -360,7 +364,7 @@ class QueueOrder:
                 return
 
     def _begins_at_committed(self) -> None:
-        """D2: a new owner begins where commits say, not above and not too far below."""
+        """Check that a new owner starts neither above nor too far below the committed offset."""
         began: dict[str, Ownership] = {}
         invoked = [commit.inv for commit in self.commits]
         highest = list(accumulate((commit.offset for commit in self.commits), max))
@@ -399,7 +403,7 @@ class QueueOrder:
     # --- D3 ---
 
     def _in_order(self) -> None:
-        """D3: no jump forward ever; a jump back only with a cause."""
+        """Check that deliveries never skip an offset, and rewind only with a cause (D3)."""
         highest = self._base() - 1
         runs: dict[str, Delivery] = {}
         excused: set[str] = set()

@@ -1,4 +1,4 @@
-"""What a history says about messages and consumers, gathered for the rules D1-D10."""
+"""Messages and consumer events extracted from a history, for rules D1-D10."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ NEVER = (1 << 63) - 1
 
 @dataclass(slots=True)
 class Message:
-    """One attempt, as its producer knows it."""
+    """One send attempt, as seen by the producer."""
 
     number: int
     value: Value
     topic: str
-    queue: str  # "" if the producer was not told
+    queue: str  # "" if the send result has no queue
     inv: int
     ret: int
     status: Status
@@ -51,7 +51,7 @@ class Message:
 
 
 class Delivery(NamedTuple):
-    """One delivery; sorts by time, then by place in the history."""
+    """One delivery; sorts by time, then by record number."""
 
     t: int
     number: int
@@ -63,7 +63,7 @@ class Delivery(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """What the application did with a delivery."""
+    """The application's result of processing a delivery."""
 
     t: int
     number: int
@@ -75,7 +75,7 @@ class Ending(NamedTuple):
 
 
 class Ownership(NamedTuple):
-    """A consumer began (`begins`) or stopped to own a queue."""
+    """The assignment (`begins` is True) or revocation of a queue."""
 
     t: int
     number: int
@@ -86,7 +86,7 @@ class Ownership(NamedTuple):
 
 
 class OffsetCommit(NamedTuple):
-    """A commit of a group on one queue, failed ones left out."""
+    """An acknowledged or indeterminate offset commit of a group on one queue."""
 
     inv: int
     number: int
@@ -99,7 +99,7 @@ class OffsetCommit(NamedTuple):
 
 @dataclass(slots=True)
 class GroupEvents:
-    """Everything one group did; a consumer of a broadcast group counts as a group."""
+    """All events of one consumer group, or of one consumer of a broadcast group."""
 
     name: str
     info: Group
@@ -107,10 +107,10 @@ class GroupEvents:
     endings: list[Ending] = field(default_factory=list)
     ownership: list[Ownership] = field(default_factory=list)
     commits: dict[str, list[OffsetCommit]] = field(default_factory=lambda: defaultdict(list))
-    dead: dict[Value, int] = field(default_factory=dict)  # value -> record
+    dead: dict[Value, int] = field(default_factory=dict)  # value -> record number
 
     def sort(self) -> None:
-        """Puts all events in the order of time."""
+        """Sort all events by time."""
         self.deliveries.sort()
         self.endings.sort()
         self.ownership.sort()
@@ -120,14 +120,14 @@ class GroupEvents:
 
 @dataclass(slots=True)
 class Findings:
-    """Collects violations, a few of each rule, kind and subject."""
+    """Collected violations, limited per combination of rule, kind and subject."""
 
     found: list[Violation] = field(default_factory=list)
     per_kind_max: int = 3
     more: dict[tuple[str, str, str], int] = field(default_factory=dict)
 
     def add(self, rule: str, kind: str, subject: str, text: str, *witnesses: int) -> None:
-        """Adds a violation; beyond the limit it is only counted."""
+        """Add a violation, or only count it if the limit is reached."""
         place = (rule, kind, subject)
         self.more[place] = self.more.get(place, 0) + 1
         if self.more[place] <= self.per_kind_max:
@@ -136,7 +136,7 @@ class Findings:
 
 
 class ConsumerHistory:
-    """Gathers messages and events; `consumers`, `ownership` and `transactions` judge them."""
+    """Input of the `consumers`, `ownership` and `transactions` checkers."""
 
     def __init__(self) -> None:
         self.meta = Meta()
@@ -146,15 +146,15 @@ class ConsumerHistory:
         self.recalls: dict[Value, list[tuple[int, Recall]]] = defaultdict(list)
         self.check_backs: list[tuple[int, CheckBack]] = []
         self.faults: list[Fault] = []
-        self.log_values: dict[str, list[Value | None]] = {}  # what each queue holds, by offset
-        self.log_lows: dict[str, int] = {}  # what is below was dropped: nobody owes it any more
-        self.first_offsets: dict[tuple[str, str], int] = {}  # (group, queue) -> of its first assign
+        self.log_values: dict[str, list[Value | None]] = {}  # queue -> values by offset
+        self.log_lows: dict[str, int] = {}  # queue -> min offset after retention
+        self.first_offsets: dict[tuple[str, str], int] = {}  # (group, queue) -> initial offset
         self._broadcast: dict[str, Group] = {}
 
     # --- messages ---
 
     def add_message(self, number: int, op: Append | BatchAppend | Send | Half) -> None:
-        """Adds the messages of one operation of a producer."""
+        """Add the messages of one producer operation."""
         values = op.values if isinstance(op, BatchAppend) else [op.value]
         queue = op.queue if isinstance(op, Append | BatchAppend) else ""
         topic = op.topic if isinstance(op, Send | Half) else topic_of(op.queue)
@@ -177,7 +177,7 @@ class ConsumerHistory:
     # --- groups ---
 
     def add_group(self, op: Group) -> None:
-        """Adds or replaces what a group is promised."""
+        """Add or replace a group's subscription and guarantees."""
         if op.broadcast:
             self._broadcast[op.group] = op
             for consumer in op.consumers:
@@ -192,24 +192,24 @@ class ConsumerHistory:
         return found
 
     def events_of(self, group: str, consumer: str) -> GroupEvents:
-        """Returns where an event of a group belongs; an undeclared group gets no promises."""
+        """Return the events of a group; an undeclared group has no subscription."""
         if group in self._broadcast:
             return self._events(f"{group}/{consumer}", self._broadcast[group])
         found = self.groups.get(group)
         return found if found is not None else self._events(group, Group(group=group, topics=[]))
 
     def add_delivery(self, number: int, op: Deliver) -> None:
-        """Adds a delivery."""
+        """Add a delivery."""
         delivery = Delivery(op.t, number, op.consumer, op.queue, op.offset, op.value, op.attempt)
         self.events_of(op.group, op.consumer).deliveries.append(delivery)
 
     def add_ending(self, number: int, op: Done) -> None:
-        """Adds what the application did with a message."""
+        """Add the result of processing a delivery."""
         ending = Ending(op.t, number, op.consumer, op.queue, op.offset, op.value, op.result)
         self.events_of(op.group, op.consumer).endings.append(ending)
 
     def add_ownership(self, number: int, op: Assign | Revoke) -> None:
-        """Adds the begin or end of owning a queue."""
+        """Add the assignment or revocation of a queue."""
         begins = isinstance(op, Assign)
         token = op.token if isinstance(op, Assign) else None
         owner = Ownership(op.t, number, op.consumer, op.queue, begins, token)
@@ -219,33 +219,33 @@ class ConsumerHistory:
             self.first_offsets.setdefault((events.name, op.queue), op.offset)
 
     def add_dead(self, number: int, op: Dead) -> None:
-        """Adds a message of a dead-letter queue."""
+        """Add a message found in a dead-letter queue."""
         self.events_of(op.group, "").dead.setdefault(op.value, number)
 
     def add_commit(self, number: int, op: Commit) -> None:
-        """Adds a commit of an offset; one that certainly failed did nothing."""
+        """Add an offset commit, unless it failed."""
         if op.status == "fail":
             return
         commit = OffsetCommit(op.inv, number, op.ret, op.consumer, op.offset, op.status, op.token)
         self.events_of(op.group, op.consumer).commits[op.queue].append(commit)
 
     def add_resolve(self, number: int, op: Resolve) -> None:
-        """Adds the end of a transaction."""
+        """Add the commit or rollback of a transaction."""
         self.resolves[op.value].append((number, op))
 
     def add_recall(self, number: int, op: Recall) -> None:
-        """Adds the recall of a delayed message; one that certainly failed did nothing."""
+        """Add the recall of a delayed message, unless it failed."""
         if op.status != "fail":
             self.recalls[op.value].append((number, op))
 
-    # --- what the rules ask ---
+    # --- queries ---
 
     def wants(self, info: Group, message: Message) -> bool:
-        """Returns whether a group subscribes to a message."""
+        """Return whether a message matches a group's subscription."""
         return message.topic in info.topics and (not info.tags or message.tag in info.tags)
 
     def committed_half(self, value: Value) -> bool | None:
-        """Returns whether a half message was certainly committed; None if nobody knows."""
+        """Return whether a half message was committed, or None if that is indeterminate."""
         outcomes = self.resolves.get(value, ())
         if any(op.status == "ok" and op.decision == "commit" for _, op in outcomes):
             return True
@@ -254,7 +254,7 @@ class ConsumerHistory:
         return None if any(op.status == "info" for _, op in outcomes) else False
 
     def fault_between(self, begin: int, end: int, target: str = "") -> bool:
-        """Returns whether a fault (on `target`, if given) overlapped a time."""
+        """Return whether a fault (on `target`, if given) overlaps the interval."""
         return any(
             fault.inv <= end
             and (fault.ret is None or fault.ret >= begin)

@@ -1,4 +1,4 @@
-"""Did the run prove anything? The reasons for which a verdict is `unknown` instead of `valid`."""
+"""Checks for inconclusive runs, whose verdict is `unknown` instead of `valid`."""
 
 from __future__ import annotations
 
@@ -15,21 +15,23 @@ _NEVER = (1 << 63) - 1
 
 
 def bite_reasons(meta: Meta, faults: Sequence[Fault]) -> list[Reason]:
-    """Every nemesis asked for must have bitten at least once, with proof."""
+    """Return a reason for each requested nemesis with no fault proven to have taken effect."""
     reasons: list[Reason] = []
     for nemesis in meta.nemeses:
         mine = [fault for fault in faults if _is_of(fault.name, nemesis)]
         if any(fault.bit and fault.proof for fault in mine):
             continue
         if not mine:
-            text = f"nemesis {nemesis} left no fault in the history"
+            text = f"nemesis {nemesis} injected no fault"
         elif any(fault.bit is None or not fault.proof for fault in mine):
-            text = f"of {len(mine)} faults of {nemesis} none has a proof that it bit"
+            text = f"none of the {len(mine)} faults of {nemesis} is proven to have taken effect"
         else:
-            text = f"none of {len(mine)} faults of {nemesis} bit"
+            text = f"none of the {len(mine)} faults of {nemesis} took effect"
         reasons.append(Reason("no-bite", text))
     if not meta.nemeses and faults and not any(fault.bit and fault.proof for fault in faults):
-        reasons.append(Reason("no-bite", f"none of {len(faults)} faults has a proof that it bit"))
+        reasons.append(
+            Reason("no-bite", (f"none of the {len(faults)} faults is proven to have taken effect"))
+        )
     return reasons
 
 
@@ -38,7 +40,7 @@ def _is_of(name: str, nemesis: str) -> bool:
 
 
 def acks_in_faults(acks: array[int], faults: Iterable[Fault]) -> int:
-    """Returns how many of the acknowledged operations began while a fault was active."""
+    """Return the number of acknowledged operations invoked while a fault was active."""
     spans: list[list[int]] = []
     for begin, end in sorted((f.inv, _NEVER if f.ret is None else f.ret) for f in faults):
         if spans and begin <= spans[-1][1]:
@@ -51,7 +53,7 @@ def acks_in_faults(acks: array[int], faults: Iterable[Fault]) -> int:
 
 
 def ack_reasons(meta: Meta, acks: int, acks_under_faults: int) -> list[Reason]:
-    """Too few acknowledgements prove nothing."""
+    """Return a reason for each acknowledgement count below its required minimum."""
     reasons: list[Reason] = []
     if acks < meta.acks_min:
         text = f"{acks} acknowledged operations, {meta.acks_min} are needed"
@@ -66,7 +68,7 @@ def ack_reasons(meta: Meta, acks: int, acks_under_faults: int) -> list[Reason]:
 
 
 def final_read_reasons(history: LogHistory) -> list[Reason]:
-    """Every queue with acknowledged appends must have been read to its end, from every node."""
+    """Return a reason for each written queue that was not read to its end on every node."""
     meta = history.meta
     if not meta.final_read_required:
         return []
@@ -79,7 +81,7 @@ def final_read_reasons(history: LogHistory) -> list[Reason]:
         for topic in sorted(history.loose - known)
     ]
     for queue in history.queues.values():
-        # Of a message whose queue nobody was told, every queue of the topic may be the place.
+        # A message whose send result has no queue may be in any queue of its topic.
         if not queue.acks and topic_of(queue.name) not in history.loose:
             continue
         nodes = {node for name, node in reads if name == queue.name}
@@ -92,13 +94,13 @@ def final_read_reasons(history: LogHistory) -> list[Reason]:
 
 
 def _owing(meta: Meta, queue: str) -> list[str]:
-    """Returns the nodes that hold a queue: those named after its broker, if any are, else all."""
+    """Return the nodes named after the queue's broker group, or all nodes if none is."""
     broker = queue.partition("@")[2].rpartition("/")[0]
     return [node for node in meta.nodes if node.rpartition("-")[0] == broker] or meta.nodes
 
 
 def _covers(reads: list[FinalRead]) -> bool:
-    """Returns whether the answers of one node reach from the min offset to the end of the log."""
+    """Return whether one node's reads cover the queue from its min offset to its end."""
     ends = [read.end for read in reads if read.end is not None]
     if not ends:
         return False
@@ -111,7 +113,7 @@ def _covers(reads: list[FinalRead]) -> bool:
 
 
 def lost_appends(history: LogHistory) -> int:
-    """Returns how many acknowledged offsets lie beyond the end that the final reads show."""
+    """Return the number of known offsets beyond the end that the final reads report."""
     ends: dict[str, int] = {}
     for read in history.finals:
         if read.end is not None:

@@ -1,4 +1,4 @@
-"""Judges a whole history: reads it once, hands each record to its checker, gathers the verdict."""
+"""Entry points that run all checkers over a history and build the verdict."""
 
 from __future__ import annotations
 
@@ -76,24 +76,25 @@ _NS_PER_MS = 1_000_000
 
 
 def judge_file(path: Path) -> Verdict:
-    """Judges a history file.
+    """Check a history file.
 
     Raises:
-        HistoryFormatError: The file is not a history.
-        OSError: It cannot be read.
+        HistoryFormatError: The file is not a valid history.
+        OSError: The file cannot be read.
     """
     return judge(lambda: read_history(path))
 
 
 def judge_records(records: Sequence[AnyRecord]) -> Verdict:
-    """Judges a history in memory."""
+    """Check an in-memory history."""
     return judge(lambda: records)
 
 
 def judge(source: Source) -> Verdict:
-    """Judges the records that `source` gives.
+    """Check the records that `source` returns.
 
-    It is called again for the witnesses of violations, and once more if there are consumers.
+    `source` is called up to three times: for the main pass, for the messages of a history with
+    consumers, and for the witnesses of violations.
     """
     began = time.perf_counter()
     intake = _Intake()
@@ -114,7 +115,7 @@ def judge(source: Source) -> Verdict:
 
 
 def _pick(source: Source, wanted: set[int]) -> dict[int, Record]:
-    """Returns the records at the wanted places of the history."""
+    """Return the records with the given numbers."""
     if not wanted:
         return {}
     last = max(wanted)
@@ -128,7 +129,7 @@ def _pick(source: Source, wanted: set[int]) -> dict[int, Record]:
 
 
 class _Intake:
-    """One pass over the history."""
+    """Dispatcher that feeds the records of one history to the checkers and runs them."""
 
     def __init__(self) -> None:
         self.log = LogHistory()
@@ -146,14 +147,14 @@ class _Intake:
     # --- reading ---
 
     def read(self, source: Source) -> None:
-        """Feeds every record to the checkers."""
+        """Feed every record to its checkers."""
         counts, acks = self.counts, self.acks
         add_append, add_read = self.log.add_append, self.log.add_read
         handlers = self._handlers()
         appends_ok = reads_ok = 0
         begin = NEVER
         for number, record in enumerate(source()):
-            # The two kinds that make up a long history come first.
+            # Fast path: appends and reads make up most of a long history.
             if isinstance(record, Append):
                 add_append(number, record)
                 if record.status == "ok":
@@ -169,7 +170,7 @@ class _Intake:
                 kind = type(record)
                 if kind in handlers:
                     handlers[kind](number, record)
-                if kind is not Meta and kind is not Group:  # these have no time
+                if kind is not Meta and kind is not Group:  # these have no timestamp
                     begin = min(begin, span_of(record)[0])
             status = getattr(record, "status", None)
             if status is not None:
@@ -254,10 +255,10 @@ class _Intake:
     def _fault(self, number: int, fault: Fault) -> None:
         self.faults[fault.id] = fault
 
-    # --- judging ---
+    # --- checking ---
 
     def judge(self, source: Source) -> tuple[list[Violation], list[Reason]]:
-        """Applies every checker that has something to judge."""
+        """Run the applicable checkers and return (violations, reasons for `unknown`)."""
         violations = judge_log(self.log)
         for register in self.registers.values():
             violations += register.judge()
@@ -267,9 +268,13 @@ class _Intake:
         for subject, operations, model in self._searches(reasons):
             result = search(operations, MODELS[model])
             if result.legal is None:
-                reasons.append(Reason("search-limit", f"{subject}: no answer in time"))
+                reasons.append(
+                    Reason(
+                        "search-limit", (f"{subject}: the search exceeded its time or state limit")
+                    )
+                )
             elif not result.legal:
-                text = "no legal order of its operations exists; these cannot be placed"
+                text = "not linearizable: none of these operations can be ordered next"
                 stuck = tuple(operation.number for operation in result.stuck)
                 violations.append(Violation("W", f"illegal {model}", subject, text, stuck))
         return violations, reasons
@@ -294,7 +299,7 @@ class _Intake:
     def _judge_consumers(self, source: Source, reasons: list[Reason]) -> list[Violation]:
         consumers, findings = self.consumers, Findings()
         consumers.faults = list(self.faults.values())
-        # Messages are objects: they are made only for histories with consumers.
+        # One object per message is expensive, so build them only if there are consumers.
         for number, record in enumerate(source()):
             if isinstance(record, Append | BatchAppend | Send | Half):
                 consumers.add_message(number, record)
@@ -309,9 +314,9 @@ class _Intake:
         duplicates = 0
         for events in consumers.groups.values():
             events.sort()
-            judge = GroupJudge(consumers, events, findings)
-            judge.judge(set(visible), delivered)
-            duplicates += judge.duplicates
+            checker = GroupJudge(consumers, events, findings)
+            checker.judge(set(visible), delivered)
+            duplicates += checker.duplicates
             if events.info.ordered:
                 judge_ownership(consumers, events, findings)
             reasons += _drain_reasons(events.name, events.info)
@@ -330,11 +335,11 @@ class _Intake:
                 self.extra[f"late_ms_{name}"] = round(late[place] / _NS_PER_MS, 3)
 
     def _searches(self, reasons: list[Reason]) -> list[tuple[str, list[Operation], str]]:
-        """Returns (subject, operations, model) of every object to be searched."""
+        """Return (subject, operations, model) for each object that needs a search."""
         found: list[tuple[str, list[Operation], str]] = []
         for (model, name), calls in self.calls.items():
             if model not in MODELS:
-                text = f"model {model!r} of {name} is none of {', '.join(MODELS)}"
+                text = f"unknown model {model!r} for {name}: expected one of {', '.join(MODELS)}"
                 reasons.append(Reason("malformed", text))
                 continue
             operations = [
@@ -359,7 +364,7 @@ class _Intake:
         return found
 
     def totals(self) -> dict[str, int | float]:
-        """Returns the counts of the verdict."""
+        """Return the counts for the verdict."""
         counts: dict[str, int | float] = {"operations": sum(self.counts.values())}
         for kind, name in _COUNTED.items():
             for status in ("ok", "info", "fail"):
@@ -380,7 +385,9 @@ def _drain_reasons(name: str, info: Group) -> list[Reason]:
     if not info.topics or info.drained:
         return []
     if info.drained is None:
-        return [Reason("no-drain", f"group {name}: nothing tells that it was drained")]
+        return [
+            Reason("no-drain", (f"group {name}: the history does not record the end of its drain"))
+        ]
     return [Reason("stuck", f"group {name} was still progressing when the drain ended")]
 
 

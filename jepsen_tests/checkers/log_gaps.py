@@ -1,8 +1,8 @@
-"""Rule C5 with batches: can indeterminate appends of several values fill the unknown offsets?
+"""Search that fits indeterminate batches into offsets with unknown values (rule C5).
 
-Without batches the j-th gap takes the j-th oldest unseen append (Hall's condition for nested
-candidate sets). A batch needs a whole run of gaps at one instant, so its place is searched: among
-batches of one size the oldest goes first, which keeps the search small.
+Without batches, the j-th gap is matched with the j-th oldest unobserved append (Hall's condition
+for nested candidate sets). A batch must fill consecutive gaps atomically, so its position has to be
+searched. Batches of equal size are tried oldest first, which keeps the search small.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class BatchGaps:
         self._failed: set[tuple[int, tuple[int, ...]]] = set()
 
     def possible(self) -> bool:
-        """Returns whether the gaps can be filled; True as well if the search grew too large."""
+        """Return whether the gaps can be filled; also True if the state limit is exceeded."""
         stack = [(0, tuple(0 for _ in self._sizes))]
         while stack:
             position, used = stack.pop()
@@ -66,7 +66,7 @@ class BatchGaps:
         latest = max(inv, self._highest[inside - 1])
         for lo, hi, read_inv in self._reads:
             if begin < lo <= hi < end:
-                return False  # the read would have seen a part of the batch
+                return False  # the read would have seen a partial batch
             if self._size <= hi < end and read_inv != ALWAYS:
                 latest = max(latest, read_inv)
         return latest <= self._lowest[begin]

@@ -1,4 +1,4 @@
-"""The variants of the log checker: torn batches, sessions, trimming, sums of big reads."""
+"""Log checks for torn batches, session guarantees, min offsets and read checksums."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MASK_64 = (1 << 64) - 1
 
 
 def torn_reads(queue: QueueLog, groups: list[tuple[int, int]]) -> list[Violation]:
-    """C4: no read may see a length strictly inside a batch."""
+    """Report a read that observed a log length strictly inside a batch (C4)."""
     if not groups:
         return []
     ordered = sorted(groups)
@@ -31,7 +31,7 @@ def torn_reads(queue: QueueLog, groups: list[tuple[int, int]]) -> list[Violation
 
 
 def judge_sessions(queue: QueueLog, history: LogHistory) -> list[Violation]:
-    """C4 for eventual reads: within a session the log never shrinks (and has one's own writes)."""
+    """Check monotonic reads and, if promised, read-your-writes for eventual reads (C4)."""
     found: list[Violation] = []
     for (process, node), reads in queue.sessions.items():
         own = sorted(history.own.get((queue.index, process), ()))
@@ -47,14 +47,14 @@ def judge_sessions(queue: QueueLog, history: LogHistory) -> list[Violation]:
                 witnesses = (longest_number, read.number)
                 found.append(Violation("C4", "session went back", queue.name, text, witnesses))
                 break
-            # Of a read from nobody knows where nothing follows for the next.
+            # A read from an unknown node does not constrain later reads.
             if node and read.lo > longest:
                 longest, longest_number = read.lo, read.number
     return found
 
 
 def judge_lows(queue: QueueLog, history: LogHistory) -> list[Violation]:
-    """C4 for trimming: the min offset never goes back, and reads below it are refused."""
+    """Check that the min offset never decreases and that reads below it are rejected (C4)."""
     if not queue.lows:
         return []
     one = history.meta.replicated_low
@@ -76,15 +76,15 @@ def judge_lows(queue: QueueLog, history: LogHistory) -> list[Violation]:
             position[node] += 1
         least, proof = low.get(node, (0, ABSENT))
         if at_most < least:
-            text = f"offsets below {least} were gone, then offset {at_most} was there"
+            text = f"offset {at_most} was available after offsets below {least} had been deleted"
             return [Violation("C4", "min offset went back", queue.name, text, (proof, number))]
     return []
 
 
 def judge_sums(queue: QueueLog, history: LogHistory) -> list[Violation]:
-    """C1 for big reads: the sum of what came back is that of the values known by now.
+    """Check the checksums of large reads against the known values (C1).
 
-    A range with an offset of unknown value, or with string values, is not judged.
+    Ranges that contain an unknown value or a string value are skipped.
     """
     if not queue.sums:
         return []

@@ -1,15 +1,20 @@
-"""Rules C1-C5: is a log with known offsets linearizable? Exact, and a pass instead of a search.
+"""Exact linearizability checker for logs with known offsets (rules C1-C5).
 
-Offsets are dense, so the order of the appends is given and only their times are free. Let p(o) be
-the instant of the append at offset o. Every operation bounds some p from below (a) or above (b):
+Offsets are dense, so the order of the appends is fixed and one pass replaces a search. Let p(o) be
+the linearization point of the append at offset o. Every operation gives some p a lower bound (a) or
+an upper bound (b):
 
-* an append at o: inv <= p(o) <= ret; an indeterminate one has no upper bound;
+* an append at o: inv <= p(o) <= ret; an indeterminate append has no upper bound;
 * a read that proves a length in [lo, hi]: p(lo - 1) <= ret and inv <= p(hi).
 
-p must not decrease, so a history is legal iff every value has one place (C1, C2, C3), the largest
-lower bound up to o never exceeds the smallest upper bound from o on (C4), and the offsets of
-unknown value can be given to indeterminate appends that were invoked early enough (C5).
-Operations that end and begin at the same instant count as concurrent.
+Since p is non-decreasing, a history is linearizable if and only if:
+
+* every value has exactly one offset (C1, C2, C3);
+* the largest lower bound up to o never exceeds the smallest upper bound from o on (C4);
+* each offset with an unknown value can be matched with an indeterminate append that was
+  invoked early enough (C5).
+
+An operation that is invoked at the instant another completes counts as concurrent with it.
 """
 
 from __future__ import annotations
@@ -36,24 +41,24 @@ _VIOLATIONS_PER_RULE_MAX = 5
 
 
 def judge_log(history: LogHistory) -> list[Violation]:
-    """Judges every queue; queues are independent of each other (locality)."""
+    """Check each queue separately, which suffices because linearizability is local."""
     found = list(history.violations)
     places = array("q", [ABSENT]) * len(history.inv)  # attempt -> offset
     judges = [QueueJudge(history, queue, places) for queue in history.queues.values()]
-    # Places first, of all queues: a value in two queues is one value at two places.
-    for judge in judges:
-        judge.place_values()
+    # Locate the values of all queues first, to detect a value stored in two queues.
+    for checker in judges:
+        checker.place_values()
     placed_keys = _place_keys(history, judges, places)
-    for judge in judges:
-        judge.judge_times(placed_keys)
-        found += judge.found
+    for checker in judges:
+        checker.judge_times(placed_keys)
+        found += checker.found
     return found
 
 
 def _place_keys(
     history: LogHistory, judges: list[QueueJudge], places: array[int]
 ) -> dict[str, tuple[int, int]]:
-    """Gives every key of an idempotent producer its one (queue, offset): C2 over keys."""
+    """Map each idempotence key to its (queue, offset) and report duplicates (C2)."""
     placed: dict[str, tuple[int, int]] = {}
     first: dict[str, int] = {}
     earliest: dict[str, int] = {}
@@ -77,7 +82,7 @@ def _place_keys(
 
 
 class QueueJudge:
-    """Judges one queue."""
+    """Checker for one queue."""
 
     def __init__(self, history: LogHistory, queue: QueueLog, places: array[int]) -> None:
         self.history = history
@@ -86,13 +91,13 @@ class QueueJudge:
         self.found: list[Violation] = []
         self.lower = array("q")  # a(o)
         self.upper = array("q")  # b(o)
-        self.filled: dict[int, str] = {}  # offsets of unknown value but known key
+        self.filled: dict[int, str] = {}  # offset -> key, if only the key is known
         self.groups: list[tuple[int, int]] = []  # offsets [begin, end) of batches
         self.highest = array("q")  # the largest lower bound up to an offset
         self.lowest = array("q")  # the smallest upper bound from an offset on
 
     def report(self, rule: str, kind: str, text: str, *witnesses: int) -> None:
-        """Adds a violation unless the rule has been shown often enough here."""
+        """Add a violation, unless this queue has reached the limit for the rule."""
         if sum(found.rule == rule for found in self.found) < _VIOLATIONS_PER_RULE_MAX:
             known = tuple(number for number in witnesses if number >= 0)
             self.found.append(Violation(rule, kind, self.queue.name, text, known))
@@ -100,7 +105,7 @@ class QueueJudge:
     # --- C1, C2, C3 ---
 
     def place_values(self) -> None:
-        """Gives every known value its offset and bounds (C1, C2, C3)."""
+        """Assign each known value its offset and time bounds (C1, C2, C3)."""
         queue, history = self.queue, self.history
         self._place_far()
         for offset, first, second in queue.conflicts:
@@ -130,7 +135,7 @@ class QueueJudge:
         self._place_batches()
 
     def _place_far(self) -> None:
-        """Places offsets that were too far off to be believed when they were read."""
+        """Add the values whose offsets were implausibly large when the history was read."""
         attempts = len(self.history.inv)
         for offset, value, number in sorted(self.queue.far):
             if 0 <= offset < len(self.queue.values) + attempts:
@@ -165,7 +170,7 @@ class QueueJudge:
     # --- batches and keys ---
 
     def _place_batches(self) -> None:
-        """A batch of which one value is known has all its values next to it, at one instant."""
+        """Check that batches are contiguous, and fill in their unobserved values."""
         history, places, queue = self.history, self.places, self.queue
         for first, size in history.batches:
             if history.home[first] != queue.index:
@@ -176,7 +181,9 @@ class QueueJudge:
             base = places[known[0]] - (known[0] - first)
             number = history.number[first]
             if base < 0 or any(places[at] - (at - first) != base for at in known):
-                self.report("C4", "torn batch", f"not together at offset {base}", number)
+                self.report(
+                    "C4", "torn batch", f"the batch at offset {base} is not contiguous", number
+                )
                 continue
             self._extend(base + size)
             for at in range(first, first + size):
@@ -201,7 +208,7 @@ class QueueJudge:
             self.upper.extend(array("q", [NEVER]) * more)
 
     def add_keyed_ack(self, ack: KeyedAck, earliest: int) -> None:
-        """Adds an acknowledgement of an idempotent producer: its key is at this offset."""
+        """Record that an idempotent producer's key was acknowledged at an offset."""
         history, offset = self.history, ack.offset
         number = history.number[ack.attempt]
         if offset >= len(self.lower) + len(history.inv):
@@ -225,11 +232,13 @@ class QueueJudge:
     # --- C4, C5 ---
 
     def judge_times(self, placed_keys: dict[str, tuple[int, int]]) -> None:
-        """Judges real-time order (C4) and the offsets of unknown value (C5)."""
+        """Check real-time order (C4) and the offsets with unknown values (C5)."""
         queue = self.queue
         longest, number = max(((read[0], read[4]) for read in queue.reads()), default=(0, ABSENT))
         if longest > len(self.lower) + len(self.history.inv):
-            text = f"a length of {longest}, but the history has {len(self.history.inv)} appends"
+            text = (
+                f"a read saw length {longest}, but the history has {len(self.history.inv)} appends"
+            )
             self.report("C5", "unknown append", text, number)
             longest = 0
         self._extend(longest)
@@ -258,7 +267,7 @@ class QueueJudge:
                 lower[hi] = inv
 
     def _explain_order(self) -> None:
-        """Reports the first witnesses of every kind of broken order."""
+        """Report the first witnesses of each kind of real-time order violation."""
         kinds: set[str] = set()
         pairs: set[tuple[int, int]] = set()
         for offset, (late, early) in enumerate(zip(self.highest, self.lowest, strict=True)):
@@ -272,7 +281,10 @@ class QueueJudge:
             kind = self._kind_of(after_reads, before_reads, place, early)
             if kind not in kinds:
                 kinds.add(kind)
-                text = f"at offset {offset}: the second began after the first had ended"
+                text = (
+                    f"at offset {offset}: the second operation was invoked after the "
+                    "first completed"
+                )
                 if kind == "read from the future":
                     text = f"offset {offset} was read before its append began"
                 self.report("C4", kind, text, before, after)
@@ -286,9 +298,10 @@ class QueueJudge:
         return "stale read" if seen_later else "lost write"
 
     def _witness_lower(self, offset: int, time: int, ended: int) -> tuple[int, bool]:
-        """Returns a record that began after `ended` and holds back `offset`; whether it is a read.
+        """Return (record number, is_read) for the lower bound `time` at or before `offset`.
 
-        `time` is the latest such beginning; of several reads the first tells most.
+        The operation was invoked after `ended`. If several reads qualify, the earliest is the most
+        informative.
         """
         place = offset
         while self.lower[place] != time:
@@ -303,7 +316,7 @@ class QueueJudge:
         return (min(late)[1], True) if late else (ABSENT, False)
 
     def _witness_upper(self, offset: int, time: int) -> tuple[int, bool, int]:
-        """Returns the record whose end is the upper bound `time`, whether a read, and its place."""
+        """Return (record number, is_read, offset) for the upper bound `time`."""
         place = offset
         while self.upper[place] != time:
             place += 1
@@ -324,7 +337,7 @@ class QueueJudge:
         return self.history.attempt_of.get(self.queue.values[offset], ABSENT)
 
     def _judge_gaps(self, placed_keys: dict[str, tuple[int, int]]) -> None:
-        """C5: the j-th offset of unknown value needs the j-th oldest unseen append."""
+        """Match the j-th offset of unknown value with the j-th oldest unobserved append (C5)."""
         queue = self.queue
         values = queue.values
         known = len(values)
@@ -343,8 +356,9 @@ class QueueJudge:
             number, _, _ = self._witness_upper(offset, proof)
             kind = "unknown append" if position >= len(unseen) else "append from the future"
             text = (
-                f"offset {offset} is proven to exist, but of its value nothing is known and only "
-                f"{len(unseen)} indeterminate appends could be at the {len(gaps)} such offsets"
+                f"offset {offset} exists, but its value is unknown and the "
+                f"{len(unseen)} unobserved indeterminate appends cannot explain all "
+                f"{len(gaps)} such offsets"
             )
             self.report("C5", kind, text, number)
             return
@@ -357,7 +371,7 @@ class QueueJudge:
                 self.report("C5", "unknown append", text, number)
 
     def _unseen_batches(self) -> list[tuple[int, int]]:
-        """Returns beginning and size of the indeterminate batches without a place."""
+        """Return (invocation time, size) of each unobserved indeterminate batch."""
         history = self.history
         return [
             (history.inv[first], size)
@@ -370,7 +384,7 @@ class QueueJudge:
     def _unseen(
         self, placed_keys: dict[str, tuple[int, int]], without_batches: bool = False
     ) -> list[int]:
-        """Returns when the indeterminate appends without a place began, in order."""
+        """Return the sorted invocation times of the unobserved indeterminate appends."""
         history, homes = self.history, self.history.homes(self.queue)
         batched = {
             first + position

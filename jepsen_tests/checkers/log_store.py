@@ -1,7 +1,7 @@
-"""What a history says about logs, in packed arrays: about 150 bytes per operation, no objects.
+"""Compact storage of a history's log operations: packed arrays, about 150 bytes each.
 
-Operations are fed one by one, in any order; `log_rules` judges what has gathered. Witnesses are
-kept as positions in the history, so that only those of a violation are read again.
+Operations are added one at a time, in any order, and then checked by `log_rules`. Witnesses are
+stored as record numbers, so only the records of a violation have to be read again.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ FAIL: Final = 2
 STATUS: Final = {"ok": OK, "info": INFO, "fail": FAIL}
 
 _GROWTH_SLACK = 65_536
-# A read: length within [lo, hi] during [inv, ret], its record, the largest min offset that it
-# allows (or ABSENT), the node. Packing is several times faster than as many arrays.
+# One read: lo, hi (bounds of the length), inv, ret, record number, upper bound of the min offset
+# (or ABSENT), node. One packed row is several times faster than seven arrays.
 _ROW = Struct("<7q")
 PACK_ROW = _ROW.pack
 
@@ -39,7 +39,7 @@ class KeyedAck(NamedTuple):
 
 
 class FinalRead(NamedTuple):
-    """One answer of a final full read: offsets [first, last) came back."""
+    """One response of a final read, covering offsets [first, last)."""
 
     queue: str
     node: str
@@ -50,7 +50,7 @@ class FinalRead(NamedTuple):
 
 
 class LowRow(NamedTuple):
-    """A read that tells that the min offset was `lo` or more when it ended."""
+    """Proof that the min offset was at least `lo` when a read completed."""
 
     ret: int
     number: int
@@ -59,7 +59,7 @@ class LowRow(NamedTuple):
 
 
 class SessionRead(NamedTuple):
-    """An eventual read, for the promises within one session."""
+    """An eventually consistent read, for checking session guarantees."""
 
     inv: int
     number: int
@@ -68,7 +68,7 @@ class SessionRead(NamedTuple):
 
 
 class QueueLog:
-    """Everything known of one queue: values by offset, and reads as bounds of its length."""
+    """Observations of one queue: values by offset, and reads as bounds on its length."""
 
     __slots__ = (
         "acks",
@@ -89,16 +89,16 @@ class QueueLog:
         self.index = index
         self.acks = 0
         self.values = array("q")
-        self.seen = array("q")  # the record that first told the value
+        self.seen = array("q")  # offset -> record that first observed the value
         self.far: list[tuple[int, int, int]] = []
         self.conflicts: list[tuple[int, int, int]] = []
-        self.rows = bytearray()  # of `ReadRow`
+        self.rows = bytearray()  # packed `_ROW` structs
         self.lows: dict[tuple[int, int], LowRow] = {}  # by node and min offset
         self.sessions: dict[tuple[int, str], list[SessionRead]] = {}
         self.sums: list[tuple[int, int, int, int]] = []  # first, count, sum, record
 
     def put(self, offset: int, value: int, number: int) -> None:
-        """Notes that `offset` holds `value`, as record `number` says (rule C1)."""
+        """Record that record `number` observed `value` at `offset` (rule C1)."""
         values = self.values
         size = len(values)
         if offset == size:
@@ -116,11 +116,11 @@ class QueueLog:
             values.append(value)
             self.seen.append(number)
         else:
-            # No memory by an unchecked offset: judged when the number of attempts is known.
+            # Do not allocate for an implausible offset. Check it once all attempts are counted.
             self.far.append((offset, value, number))
 
     def put_run(self, first: int, run: array[int], number: int) -> None:
-        """Notes the values of consecutive offsets."""
+        """Record the values of consecutive offsets."""
         values = self.values
         if first == len(values):
             values.extend(run)
@@ -130,23 +130,23 @@ class QueueLog:
             self.put(offset, value, number)
 
     def grow(self, size: int) -> None:
-        """Extends what is known with unknown offsets up to `size`."""
+        """Pad the queue with unknown values up to `size`."""
         more = size - len(self.values)
         if more > 0:
             self.values.extend(array("q", [ABSENT]) * more)
             self.seen.extend(array("q", [ABSENT]) * more)
 
     def bound(self, lo: int, hi: int, inv: int, ret: int, number: int) -> None:
-        """Notes that the length was in [lo, hi] at some time in [inv, ret]."""
+        """Record that the length was in [lo, hi] at some time in [inv, ret]."""
         self.rows += PACK_ROW(lo, hi, inv, ret, number, ABSENT, ABSENT)
 
     def reads(self) -> Iterator[tuple[int, int, int, int, int, int, int]]:
-        """Yields (lo, hi, inv, ret, record, largest min offset, node) of every read."""
+        """Yield (lo, hi, inv, ret, record, upper bound of min offset, node) for each read."""
         return _ROW.iter_unpack(self.rows)
 
 
 class LogHistory:
-    """All attempts and all queues of a history."""
+    """All append attempts and queues of a history."""
 
     def __init__(self) -> None:
         self.meta = Meta()
@@ -155,7 +155,7 @@ class LogHistory:
         self.inv = array("q")
         self.ret = array("q")  # NEVER unless acknowledged
         self.status = array("b")
-        self.home = array("i")  # queue; -2 - topic if the producer was not told the queue
+        self.home = array("i")  # queue index, or -2 - topic index if the queue is unknown
         self.number = array("q")
         self.key_of: dict[int, str] = {}
         self.keyed_acks: list[KeyedAck] = []
@@ -164,8 +164,8 @@ class LogHistory:
         self.own: dict[tuple[int, int], list[tuple[int, int, int]]] = {}
         self.repeated: list[int] = []  # records that write a value already written
         self.malformed: list[int] = []
-        self.loose: set[str] = set()  # topics with acknowledged messages of unknown place
-        self.taken_back: set[int] = set()  # values, while they were being sent
+        self.loose: set[str] = set()  # topics with acked sends to an unknown queue
+        self.taken_back: set[int] = set()  # values recalled while their send was in flight
         self.sums_unchecked = 0
         self.violations: list[Violation] = []
         self._names: dict[str, int] = {}
@@ -177,13 +177,13 @@ class LogHistory:
     # --- names ---
 
     def number_of(self, value: Value) -> int:
-        """Returns the integer that stands for a value; strings get negative ones."""
+        """Return the integer that encodes a value; strings get negative integers."""
         if type(value) is int and 0 <= value < NEVER:
             return value
         return self._names.setdefault(str(value), -2 - len(self._names))
 
     def value_name(self, number: int) -> Value:
-        """Returns the value for which a number stands."""
+        """Return the value that `number_of` encoded as `number`."""
         if number >= 0:
             return number
         if len(self._words) != len(self._names):
@@ -191,11 +191,11 @@ class LogHistory:
         return self._words[-2 - number]
 
     def topic_index(self, topic: str) -> int:
-        """Returns the home of attempts whose producer was told only the topic."""
+        """Return the destination code for attempts of which only the topic is known."""
         return -2 - self._topics.setdefault(topic, len(self._topics))
 
     def queue(self, name: str) -> QueueLog:
-        """Returns the log of a queue, made at its first mention."""
+        """Return the log of a queue, creating it on first use."""
         found = self.queues.get(name)
         if found is None:
             found = self.queues[name] = QueueLog(name, len(self.queues))
@@ -204,7 +204,7 @@ class LogHistory:
     # --- attempts ---
 
     def add_append(self, number: int, op: Append) -> None:
-        """Adds one append."""
+        """Add an append."""
         value = op.value
         if type(value) is not int or not 0 <= value < NEVER:
             value = self.number_of(value)
@@ -237,7 +237,7 @@ class LogHistory:
                 own.append((op.ret, offset, number))
 
     def add_batch(self, number: int, op: BatchAppend) -> None:
-        """Adds an append of several values that must enter together."""
+        """Add an atomic append of several values."""
         queue = self.queue(op.queue)
         status = STATUS[op.status]
         if status == OK and (op.offset is None or op.offset < 0):
@@ -257,19 +257,19 @@ class LogHistory:
     def add_loose(
         self, number: int, value: Value, topic: str, inv: int, ret: int, status: str
     ) -> None:
-        """Adds a message whose queue and offset nobody was told (delayed, transactional)."""
+        """Add a delayed or transactional message, whose send result has no queue or offset."""
         named = self.number_of(value)
         if named in self.attempt_of:
             self.repeated.append(number)
             return
-        # Its place in the final log is taken at an unknown time after `inv`: never "ok" here.
+        # The message enters its queue at an unknown time after `inv`, so it is never "ok" here.
         kind = FAIL if status == "fail" else INFO
         if status == "ok":
             self.loose.add(topic)
         self._add_attempt(number, named, self.topic_index(topic), inv, ret, kind)
 
     def add_recall(self, op: Recall) -> None:
-        """Notes a message that goes while it is being sent: another try may store it once more."""
+        """Record a recall that overlaps the send; a retry may then store the message again."""
         value = self.number_of(op.value)
         if op.status != "fail" and value not in self.attempt_of:
             self.taken_back.add(value)
@@ -285,7 +285,7 @@ class LogHistory:
         self.number.append(number)
 
     def value_of(self, attempt: int) -> int:
-        """Returns the value of an attempt (slow the first time; only for half-seen batches)."""
+        """Return an attempt's value. The first call is slow; only partly seen batches need it."""
         if len(self._values) != len(self.attempt_of):
             self._values = list(self.attempt_of)
         return self._values[attempt]
@@ -293,7 +293,7 @@ class LogHistory:
     # --- reads ---
 
     def add_read(self, number: int, op: Read) -> None:
-        """Adds a read; one that did not succeed says nothing."""
+        """Add a read, if it succeeded."""
         if op.status != "ok":
             return
         queue = self.queues.get(op.queue) or self.queue(op.queue)
@@ -308,7 +308,7 @@ class LogHistory:
                 hi = lo
         if op.end is not None:
             if not lo <= op.end <= hi:
-                text = f"{last - first} entries came back from {first}, but end={op.end}"
+                text = f"the read returned {last - first} entries from {first}, but end={op.end}"
                 self._contradiction(number, op, text)
             lo = hi = op.end
         inv = op.inv
@@ -329,7 +329,7 @@ class LogHistory:
             self.finals.append(FinalRead(op.queue, op.node, first, last, end, op.low or 0))
 
     def observe(self, number: int, queue: str, offset: int, value: Value, t: int) -> None:
-        """Adds what a delivery proves: the offset held the value at `t`."""
+        """Record a delivery as proof that `offset` held `value` at time `t`."""
         if offset < 0:
             return
         log = self.queue(queue)
@@ -337,7 +337,7 @@ class LogHistory:
         log.bound(offset + 1, NEVER, ALWAYS, t, number)
 
     def _put_values(self, queue: QueueLog, number: int, op: Read, first: int) -> int:
-        """Notes the values that came back; returns the offset after the last."""
+        """Record the values of a read and return the offset after the last value."""
         values = op.values
         if values and op.offsets is not None:
             for offset, value in zip(op.offsets, values, strict=False):
@@ -350,7 +350,7 @@ class LogHistory:
             except (TypeError, OverflowError):
                 run = array("q", map(self.number_of, values))
             if first >= 0 and queue.values[first:last] == run:
-                return last  # what most reads bring is known already
+                return last  # fast path: most reads return known values
             if min(run) < 0:
                 run = array("q", map(self.number_of, values))
             queue.put_run(first, run, number)
@@ -362,16 +362,20 @@ class LogHistory:
         return first
 
     def _add_low(self, queue: QueueLog, number: int, op: Read, at_most: int, node: int) -> int:
-        """Notes what a read tells about the min offset; returns its upper bound (or ABSENT)."""
+        """Record a read's bounds on the min offset and return the upper bound, or ABSENT."""
         lo = op.start + 1
         if op.low is not None:
             if at_most != ABSENT and at_most < op.low:
-                self._contradiction(number, op, f"offset {at_most} came back, but low={op.low}")
+                self._contradiction(
+                    number, op, (f"the read returned offset {at_most}, but low={op.low}")
+                )
             if op.out_of_range and op.low <= op.start < (op.end or 0):
-                self._contradiction(number, op, f"refused from={op.start}, but low={op.low}")
+                self._contradiction(
+                    number, op, (f"from={op.start} was rejected as out of range, but low={op.low}")
+                )
             lo = at_most = op.low
         if lo > 0 and not op.eventual:
-            # Of all reads that tell the same, the first to end says most.
+            # Of the reads that prove the same bound, the first to complete is the strongest.
             row = LowRow(op.ret, number, node, lo)
             queue.lows[node, lo] = min(row, queue.lows.get((node, lo), row))
         return at_most
@@ -380,5 +384,5 @@ class LogHistory:
         self.violations.append(Violation("C4", "impossible read", op.queue, text, (number,)))
 
     def homes(self, queue: QueueLog) -> tuple[int, int]:
-        """Returns the homes whose attempts may be in `queue`: the queue and its topic."""
+        """Return the destination codes valid for `queue`: its own and its topic's."""
         return queue.index, self.topic_index(topic_of(queue.name))

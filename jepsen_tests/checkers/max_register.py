@@ -1,9 +1,11 @@
-"""Rules M1-M3: committed offsets as a max-register (the server keeps the largest), exactly.
+"""Exact checker for committed offsets as a max-register (rules M1-M3).
 
-The technique of the log checker, on values instead of offsets: let P(v) be the instant at which
-the register reached v. P does not decrease in v. A commit of v that was acknowledged and a fetch
-of v bound P(v) from above by their end; a fetch of v bounds the P of every larger value from below
-by its beginning; and v can be fetched only after the first commit of exactly v began.
+The broker keeps the largest committed offset. This applies the log checker's technique to values
+instead of offsets. Let P(v) be the time at which the register reached v; P is non-decreasing.
+
+* An acknowledged commit of v, or a fetch of v, bounds P(v) from above by its completion.
+* A fetch of v bounds P of every larger value from below by its invocation.
+* v can be fetched only after the first commit of exactly v was invoked.
 """
 
 from __future__ import annotations
@@ -14,11 +16,11 @@ from jepsen_tests.checkers.log_store import ALWAYS, NEVER
 from jepsen_tests.checkers.verdict import Violation
 from jepsen_tests.history import Commit, Fetch
 
-_NONE_YET = 0  # nothing committed and offset 0 are one state
+_NONE_YET = 0  # "no committed offset" is treated as offset 0
 
 
 class Bound(NamedTuple):
-    """A time and the record that set it."""
+    """A time bound and the number of the record that set it."""
 
     time: int
     number: int
@@ -29,12 +31,12 @@ class MaxRegister:
 
     def __init__(self, subject: str) -> None:
         self.subject = subject
-        self._first_commit: dict[int, Bound] = {}  # earliest beginning, failed ones left out
+        self._first_commit: dict[int, Bound] = {}  # earliest invocation, excluding failed commits
         self._upper: dict[int, Bound] = {}
-        self._fetched: dict[int, Bound] = {}  # latest beginning of a fetch of the value
+        self._fetched: dict[int, Bound] = {}  # latest invocation of a fetch of the value
 
     def add_commit(self, number: int, op: Commit) -> None:
-        """Adds a commit."""
+        """Add a commit, unless it failed."""
         if op.status == "fail":
             return
         self._first_commit[op.offset] = min(
@@ -44,7 +46,7 @@ class MaxRegister:
             self._end(op.offset, op.ret, number)
 
     def add_fetch(self, number: int, op: Fetch) -> None:
-        """Adds a fetch."""
+        """Add a fetch, if it succeeded."""
         if op.status != "ok":
             return
         value = _NONE_YET if op.offset is None else op.offset
@@ -57,11 +59,11 @@ class MaxRegister:
         self._upper[value] = min(self._upper.get(value, Bound(NEVER, -1)), Bound(time, number))
 
     def judge(self) -> list[Violation]:
-        """Returns the violations; at most one of each rule."""
+        """Return the violations, at most one per rule."""
         found: list[Violation] = []
         for value, fetch in sorted(self._fetched.items()):
             if value > _NONE_YET and value not in self._first_commit:
-                text = f"offset {value} was fetched, but nobody committed it"
+                text = f"offset {value} was fetched, but never committed"
                 found.append(Violation("M1", "phantom offset", self.subject, text, (fetch.number,)))
                 break
         values = sorted(self._upper.keys() | self._first_commit.keys() | self._fetched.keys())
@@ -78,7 +80,9 @@ class MaxRegister:
                     highest, from_fetch = own, False
             if value > _NONE_YET and highest.time > lowest[value].time:
                 rule, kind = ("M2", "offset went back") if from_fetch else ("M3", "from the future")
-                text = f"at offset {value}: the second began after the first had ended"
+                text = (
+                    f"at offset {value}: the second operation was invoked after the first completed"
+                )
                 witnesses = (lowest[value].number, highest.number)
                 found.append(Violation(rule, kind, self.subject, text, witnesses))
                 break

@@ -1,7 +1,8 @@
-"""Small objects for the search: what `Call.f`, `args` and `result` mean for each.
+"""Sequential models for the linearizability search.
 
-An object starts as `initial`. A result of None in an `ok` call that returns something is a value,
-not "unknown"; only indeterminate calls have unknown results.
+Each docstring lists the model's operations as `f` [args] -> result, after the fields of `Call`. An
+object starts in the state `initial`. In an `ok` call, a result of None is a real value; only
+indeterminate calls have unknown results.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ def _fits(operation: Operation, result: Any) -> bool:
 
 
 def _frozen(value: Any) -> Hashable:
-    """Returns a hashable copy of what came out of JSON."""
+    """Return a hashable copy of a decoded JSON value."""
     if isinstance(value, list | tuple):
         return tuple(_frozen(item) for item in value)
     if isinstance(value, dict):
@@ -28,12 +29,12 @@ def _frozen(value: Any) -> Hashable:
 
 
 class Register:
-    """`read` -> value, `write` [new], `cas` [old, new] -> whether it did."""
+    """A register: `read` -> value, `write` [new], `cas` [old, new] -> success."""
 
     initial: Hashable = None
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         args = [_frozen(arg) for arg in operation.args]
         match operation.f:
             case "read" if operation.optional or _frozen(operation.result) == state:
@@ -47,16 +48,16 @@ class Register:
 
 
 class Lock:
-    """`acquire` [owner] -> token or None; `release` [owner, token] -> did; `expire`; `holder`.
+    """A lock with increasing fencing tokens. The state is (owner or None, newest token).
 
-    `guarded` [token] -> accepted: a write that the fence lets through only with the newest token.
-    Tokens must rise. The state is (owner or None, newest token).
+    Operations: `acquire` [owner] -> token or None, `release` [owner, token] -> success, `expire`,
+    `holder` -> owner, and `guarded` [token] -> accepted, a write that requires the newest token.
     """
 
     initial: Hashable = (None, 0)
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         owner, token = state
         match operation.f:
             case "acquire":
@@ -83,21 +84,22 @@ class Lock:
             if owner is not None and owner != wanted:
                 yield state
         elif owner == wanted and operation.result == token:
-            yield state  # asking again renews
+            yield state  # the owner renews the lock
         elif owner is None and operation.result > token:
             yield (wanted, operation.result)
 
 
 class QueueLock:
-    """`lock` [owner] -> whether it holds it now; `unlock` [owner]. The state is the owner or None.
+    """A queue lock: `lock` [owner] -> success, `unlock` [owner].
 
-    Without an end by time: such a lock is in the hands of live owners for less than that.
+    The state is the owner or None. Expiry is not modelled, because the workload holds each lock for
+    less than its lifetime.
     """
 
     initial: Hashable = None
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         wanted = operation.args[0]
         match operation.f:
             case "lock":
@@ -109,17 +111,18 @@ class QueueLock:
 
 
 class Config(Register):
-    """A register that begins with 0: the settings of a new topic."""
+    """A register that starts at 0, like the settings of a new topic."""
 
     initial: Hashable = 0
 
 
 def settled_writes(operations: Sequence[Operation]) -> list[Operation]:
-    """Returns the operations on a `Config` without those writes of which nothing is known.
+    """Simplify the indeterminate operations on a `Config` to shrink the search.
 
-    Every write has a value of its own, which only its repetitions share. One of unknown outcome
-    that nobody read may as well not have happened. One that was read has happened before that read
-    ended. So only its repetitions are left to guess, and no legal order is lost or won.
+    Each write has a unique value, shared only with its retries. An indeterminate write that was
+    never read is dropped. A write that was read took effect before that read completed, so it
+    becomes definite; only its retries stay indeterminate. This does not change whether the history
+    is linearizable.
     """
     seen: dict[Any, int] = {}
     for operation in operations:
@@ -139,16 +142,16 @@ def settled_writes(operations: Sequence[Operation]) -> list[Operation]:
 
 
 class Transaction:
-    """`prepare`, `commit` -> did, `rollback` -> did, `state` -> the state.
+    """A transaction: `prepare`, `commit` -> success, `rollback` -> success, `state` -> state.
 
-    States are "none", "prepared", "committed" and "rolled_back".
-    Ending a transaction again the same way succeeds; the other way is refused.
+    The states are "none", "prepared", "committed" and "rolled_back". Repeating a decision succeeds;
+    the opposite decision is rejected.
     """
 
     initial: Hashable = "none"
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         match operation.f:
             case "prepare" if state == "none":
                 yield "prepared"
@@ -162,21 +165,22 @@ class Transaction:
 
 
 class SequenceNumbers:
-    """An idempotent producer: `send` [sequence] -> offset. The state is ((sequence, offset), ...).
+    """An idempotent producer: `send` [sequence] -> offset.
 
-    The first send of a sequence number gets a new offset, all later ones the same again.
+    The first send of a sequence number gets a new offset, and duplicates get the same offset. The
+    state is ((sequence, offset), ...).
     """
 
     initial: Hashable = ()
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         if operation.f != "send":
             return
         sequence = operation.args[0]
         known = dict(state)
         if sequence in known:
-            # An offset of None was given to a send whose answer nobody saw: this one tells it.
+            # None is the offset of an indeterminate send. This duplicate reveals it.
             if known[sequence] is None and not operation.optional:
                 if operation.result not in known.values():
                     yield tuple(sorted({**known, sequence: operation.result}.items()))
@@ -189,15 +193,16 @@ class SequenceNumbers:
 
 
 class Versioned:
-    """A configuration: `put` [value, expected version or None] -> new version or None; `get`.
+    """A versioned value. The state is (value, version), initially (None, 0).
 
-    `get` -> [value, version]. The state is (value, version), first (None, 0).
+    Operations: `put` [value, expected version or None] -> new version or None, and `get` -> [value,
+    version].
     """
 
     initial: Hashable = (None, 0)
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         value, version = state
         match operation.f:
             case "get" if operation.optional or _frozen(operation.result) == state:
@@ -210,12 +215,12 @@ class Versioned:
 
 
 class ResettableOffset:
-    """A committed offset that may go back: `commit` [x], `reset` [x], `fetch` -> x or None."""
+    """A committed offset with resets: `commit` [x], `reset` [x], `fetch` -> x or None."""
 
     initial: Hashable = None
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         match operation.f:
             case "commit":
                 yield operation.args[0] if state is None else max(state, operation.args[0])
@@ -226,12 +231,12 @@ class ResettableOffset:
 
 
 class Membership:
-    """`add` [member] -> did, `remove` [member] -> did, `list` -> sorted members."""
+    """A set: `add` [member] -> changed, `remove` [member] -> changed, `list` -> sorted members."""
 
     initial: Hashable = ()
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """See `search.Model`."""
+        """Yield the states that can follow `operation`."""
         match operation.f:
             case "list" if operation.optional or _frozen(operation.result) == state:
                 yield state

@@ -1,4 +1,4 @@
-"""Rule D4: an ordered queue has one consumer at a time, and a stale owner is shut out."""
+"""Checker for exclusive ownership of ordered queues and fencing of stale owners (rule D4)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class _Interval(NamedTuple):
 
 
 def judge_ownership(history: ConsumerHistory, events: GroupEvents, findings: Findings) -> None:
-    """Judges D4 of an ordered group."""
+    """Check exclusive ownership (D4) for an ordered group."""
     by_queue: dict[str, list[_Interval]] = defaultdict(list)
     for interval, queue in _intervals(events):
         by_queue[queue].append(interval)
@@ -28,8 +28,8 @@ def judge_ownership(history: ConsumerHistory, events: GroupEvents, findings: Fin
                 if other.consumer == interval.consumer or other.end <= interval.begin:
                     continue
                 if history.fault_between(other.begin, interval.begin, other.consumer):
-                    # Nobody can stop a paused process from going on with what it has. Its commit
-                    # must be refused: judged below.
+                    # A paused consumer cannot be prevented from finishing its current message. Its
+                    # commit must be rejected, which `_stale_commits` checks.
                     continue
                 text = f"{queue}: {other.consumer} and {interval.consumer} at the same time"
                 findings.add("D4", "two owners", subject, text, other.number, interval.number)
@@ -40,7 +40,7 @@ def judge_ownership(history: ConsumerHistory, events: GroupEvents, findings: Fin
 
 
 def _intervals(events: GroupEvents) -> list[tuple[_Interval, str]]:
-    """Returns when each delivered message was being processed."""
+    """Return the processing interval and the queue of each delivery."""
     ends: dict[tuple[str, str, int], list[int]] = defaultdict(list)
     for ending in events.endings:
         ends[ending.consumer, ending.queue, ending.offset].append(ending.t)
@@ -52,7 +52,7 @@ def _intervals(events: GroupEvents) -> list[tuple[_Interval, str]]:
         done = ends.get((delivery.consumer, delivery.queue, delivery.offset), [])
         gone = ends.get((delivery.consumer, delivery.queue, -1), [])
         after = [t for t in done if t >= delivery.t] or [t for t in gone if t >= delivery.t]
-        # Without a known end it is not known to last.
+        # If no end was recorded, assume an empty interval.
         end = min(after, default=delivery.t)
         interval = _Interval(delivery.t, end, delivery.consumer, delivery.number)
         found.append((interval, delivery.queue))
@@ -60,7 +60,7 @@ def _intervals(events: GroupEvents) -> list[tuple[_Interval, str]]:
 
 
 def _stale_commits(events: GroupEvents, findings: Findings) -> None:
-    """An acknowledged commit by a consumer after another one has become the owner."""
+    """Report commits that were acknowledged after another consumer became the owner."""
     owners: dict[str, list[Ownership]] = defaultdict(list)
     for owner in events.ownership:
         if owner.begins:

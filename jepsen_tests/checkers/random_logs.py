@@ -1,4 +1,4 @@
-"""Random histories of a simulated correct log, and ways to spoil them: to test the checkers."""
+"""Generator and mutator of random log histories, for testing the checkers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _Operation = Append | BatchAppend | Read
 
 @dataclass(slots=True)
 class Shape:
-    """What a random history looks like."""
+    """Parameters of a random history."""
 
     operations: int = 8
     processes: int = 3
@@ -22,27 +22,27 @@ class Shape:
     fail_share: float = 0.05
     read_share: float = 0.5
     batches: bool = False
-    keys: int = 0  # idempotent producers draw from so many keys
+    keys: int = 0  # number of distinct idempotence keys
     eventual: bool = False
     sums: bool = False
-    ties: bool = False  # several events at one instant
+    ties: bool = False  # allow events with equal timestamps
     read_max: int = 4
     queue: str = "t@b/0"
 
 
 @dataclass(slots=True)
 class _Pending:
-    """An operation under way."""
+    """An operation in flight."""
 
     operation: _Operation
     effective: bool = False
-    ended: bool = False  # answered or given up
+    ended: bool = False  # completed or timed out
     doomed: bool = False  # will never take effect
 
 
 @dataclass(slots=True)
 class CorrectLog:
-    """A log that does what it should, under operations that overlap in every way."""
+    """A simulated linearizable log with randomly overlapping operations."""
 
     random: Random
     shape: Shape
@@ -58,7 +58,7 @@ class CorrectLog:
     _idle: list[int] = field(default_factory=list)
 
     def run(self) -> list[AnyRecord]:
-        """Returns a history of the shape; it is legal."""
+        """Generate and return a linearizable history."""
         self._next_process = self.shape.processes
         self._idle = list(range(self.shape.processes))
         started = 0
@@ -154,7 +154,7 @@ class CorrectLog:
         length = len(self.log)
         if read.eventual:
             least = self._sessions.get(read.process, 0)
-            # A follower has whole batches or nothing of them.
+            # A follower applies batches atomically.
             length = self.random.choice([at for at in self._lengths if at >= least])
             self._sessions[read.process] = length
         if read.end is not None:
@@ -168,7 +168,7 @@ class CorrectLog:
             read.values = list(got)
 
     def _end(self, pending: _Pending) -> None:
-        """Answers, or lets the client give up."""
+        """Complete an operation as `ok`, `fail` or `info`."""
         operation = pending.operation
         pending.ended = True
         operation.ret = self._now
@@ -185,7 +185,7 @@ class CorrectLog:
         self.history.append(operation)
 
     def _give_up(self) -> None:
-        """A client times out before anything happened; the append may still come later."""
+        """Time out an operation that has not taken effect; an append may still do so later."""
         waiting = [p for p in self._pending if not p.ended and not p.effective]
         if not waiting:
             return
@@ -213,7 +213,7 @@ class CorrectLog:
 
 
 def mutate(random: Random, history: list[AnyRecord]) -> None:
-    """Spoils one operation in a random way; what results may still be legal."""
+    """Apply one random mutation; the history may remain linearizable."""
     reads = [op for op in history if isinstance(op, Read) and op.status == "ok"]
     appends = [op for op in history if isinstance(op, Append)]
     done = [op for op in appends if op.status == "ok"]
@@ -268,7 +268,7 @@ def _mutate_times(random: Random, record: AnyRecord) -> None:
 
 
 def _swap_values(random: Random, appends: list[Append], reads: list[Read]) -> None:
-    """Two values change places in all reads, as if every node had them so."""
+    """Swap two values consistently in all reads."""
     one, other = (append.value for append in random.sample(appends, 2))
     swapped = {one: other, other: one}
     for read in reads:

@@ -1,7 +1,7 @@
-"""A Wing-Gong-Lowe search for a legal order of the operations on one small object.
+"""Wing-Gong-Lowe linearizability search over the operations on one small object.
 
-The cost grows exponentially with concurrency: keep an object below about 200 operations and 10 at
-once. A search that takes too long ends without an answer.
+The cost is exponential in the concurrency: keep an object below about 200 operations, 10 of them
+concurrent. A search that exceeds its limits is inconclusive.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from jepsen_tests.checkers.log_store import NEVER
 
 
 class Operation(NamedTuple):
-    """One operation; `optional` ones (indeterminate) may have had no effect at all."""
+    """One operation. An `optional` operation is indeterminate and may have had no effect."""
 
     inv: int
     ret: int  # `NEVER` if indeterminate
@@ -22,7 +22,7 @@ class Operation(NamedTuple):
     args: tuple[Any, ...]
     result: Any
     optional: bool
-    number: int = -1  # its record in the history
+    number: int = -1  # record number in the history
 
 
 class Model(Protocol):
@@ -31,17 +31,17 @@ class Model(Protocol):
     initial: Hashable
 
     def step(self, state: Any, operation: Operation) -> Iterable[Hashable]:
-        """Yields the states after `operation`, none if its result is impossible in `state`.
+        """Yield the states that can follow `operation`; none if its result is impossible.
 
-        The result of an optional operation is unknown: every possible one must be allowed.
+        An optional operation has an unknown result, so every possible result must be allowed.
         """
         ...
 
 
 class SearchResult(NamedTuple):
-    """`legal` is None when the limits ended the search. `stuck` are operations of no legal order.
+    """The result of a search. `legal` is None if a limit was exceeded.
 
-    Of a violation, `stuck` is what could not be placed next in the longest order found.
+    For a violation, `stuck` holds the operations that could not extend the longest order found.
     """
 
     legal: bool | None
@@ -50,7 +50,7 @@ class SearchResult(NamedTuple):
 
 
 def precedence(operations: Sequence[Operation]) -> list[int]:
-    """Returns for each operation the bit set of those that ended before it began."""
+    """Return, for each operation, the bit set of operations completed before its invocation."""
     return [
         sum(
             1 << other
@@ -69,14 +69,14 @@ def search(
     seconds_max: float = 10.0,
     states_max: int = 2_000_000,
 ) -> SearchResult:
-    """Searches an order that respects time and the model.
+    """Search for a linearization of `operations` under `model`.
 
     Args:
-        operations: Those that certainly failed must be left out.
-        model: The object.
-        before: Bit sets of what must come before each; default: `precedence`.
-        seconds_max: Of real time.
-        states_max: How many (done, state) pairs are remembered.
+        operations: The operations on one object, excluding failed operations.
+        model: The object's sequential specification.
+        before: The bit set of predecessors of each operation. Default: `precedence`.
+        seconds_max: Time limit, in real time.
+        states_max: Limit on the number of visited (done, state) pairs.
     """
     predecessors = list(before) if before is not None else precedence(operations)
     required = sum(1 << i for i, operation in enumerate(operations) if not operation.optional)

@@ -1,4 +1,4 @@
-"""Rules D5 (transactions) and D6 (delayed messages)."""
+"""Checkers for transactions (rule D5) and delayed messages (rule D6)."""
 
 from __future__ import annotations
 
@@ -15,12 +15,9 @@ _NS_PER_MS = 1_000_000
 def judge_transactions(
     history: ConsumerHistory, visible: dict[Value, str], findings: Findings
 ) -> None:
-    """Judges D5.
+    """Check transactions (D5).
 
-    Args:
-        history: All messages and events.
-        visible: The queue in which each value was seen in a log.
-        findings: Where violations go.
+    `visible` maps each value observed in a log to its queue.
     """
     deliveries: dict[Value, list[tuple[str, Delivery]]] = defaultdict(list)
     for group in history.groups.values():
@@ -76,7 +73,7 @@ def _visibility(
             text = f"value {value} was rolled back, and is in the log"
             findings.add("D5", "rolled back", queue, text, rolled_back[0], message.number)
         elif not commits:
-            text = f"value {value} is in the log, but nobody committed it"
+            text = f"value {value} is in the log, but was never committed"
             findings.add("D5", "nobody committed", queue, text, message.number)
 
 
@@ -86,7 +83,7 @@ def _check_backs(history: ConsumerHistory, findings: Findings) -> None:
     for number, check in history.check_backs:
         message = history.messages.get(check.value)
         if message is None or not message.half:
-            text = f"a check-back for value {check.value}, which nobody prepared"
+            text = f"check-back for value {check.value}, which was never prepared"
             findings.add("D5", "check-back", str(check.value), text, number)
             continue
         if check.t < message.inv + wait:
@@ -94,7 +91,7 @@ def _check_backs(history: ConsumerHistory, findings: Findings) -> None:
             findings.add("D5", "check-back", message.topic, text, message.number, number)
         for resolved, op in history.resolves.get(check.value, ()):
             late = op.status == "ok" and check.t > op.ret + grace
-            # A leader that stands still, or is cut off, may ask what it meant to ask before.
+            # A paused or partitioned leader may deliver a check-back that it scheduled earlier.
             if late and not history.fault_between(op.ret, check.t):
                 text = f"value {check.value} was decided before its check-back"
                 findings.add("D5", "check-back", message.topic, text, resolved, number)
@@ -102,7 +99,7 @@ def _check_backs(history: ConsumerHistory, findings: Findings) -> None:
 
 
 def transaction_objects(history: ConsumerHistory) -> Iterator[tuple[Value, list[Operation]]]:
-    """Yields, for the search, the transactions that somebody ended more than once."""
+    """Yield the operations of each transaction that was resolved more than once."""
     for message in history.messages.values():
         ends = history.resolves.get(message.value, ())
         if not message.half or len(ends) < 2 or message.status == "fail":
@@ -119,12 +116,9 @@ def transaction_objects(history: ConsumerHistory) -> Iterator[tuple[Value, list[
 
 
 def judge_recalls(history: ConsumerHistory, visible: dict[Value, str], findings: Findings) -> None:
-    """Judges D6: what was recalled comes never.
+    """Check that no recalled message reaches a queue (D6).
 
-    Args:
-        history: All messages and events.
-        visible: The queue in which each value was seen in a log.
-        findings: Where violations go.
+    `visible` maps each value observed in a log to its queue.
     """
     for value, recalls in history.recalls.items():
         done = next((number for number, op in recalls if op.status == "ok"), None)
@@ -135,7 +129,7 @@ def judge_recalls(history: ConsumerHistory, visible: dict[Value, str], findings:
 
 
 def judge_delays(history: ConsumerHistory, findings: Findings) -> list[int]:
-    """Judges D6; returns by how many ns each first delivery was late, in order."""
+    """Report early deliveries (D6) and return the sorted lateness of first deliveries, in ns."""
     tolerance = history.meta.delay_tolerance_ms * _NS_PER_MS
     late: list[int] = []
     for group in history.groups.values():

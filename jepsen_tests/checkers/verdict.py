@@ -1,4 +1,4 @@
-"""Verdicts: valid, violated, or unknown, each with what a person needs to believe it."""
+"""Verdicts (valid, violated or unknown) and their supporting evidence."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _LINE_CHARS_MAX = 400
 
 
 class Outcome(StrEnum):
-    """Three values: absence of evidence is not evidence of absence."""
+    """The result of a check. `UNKNOWN` means no violation, but too little evidence."""
 
     VALID = "valid"
     VIOLATED = "violated"
@@ -25,9 +25,9 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A broken rule, with the two operations that cannot both be.
+    """A violated rule and the conflicting operations.
 
-    `witnesses` are positions of records in the history, counted from 0.
+    `witnesses` are zero-based record numbers in the history.
     """
 
     rule: str  # "C4", "D2", "M1", "W"
@@ -39,7 +39,10 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """Why a run cannot count as proof: `no-bite`, `few-acks`, `no-final-read`, ..."""
+    """A reason why a run is inconclusive: `no-bite`, `few-acks`, `no-final-read`, ...
+
+    The code `no-bite` means that a nemesis had no fault that took effect.
+    """
 
     code: str
     text: str
@@ -47,7 +50,7 @@ class Reason:
 
 @dataclass(slots=True)
 class Verdict:
-    """The judgement of one history."""
+    """The result of checking one history."""
 
     outcome: Outcome
     violations: list[Violation]
@@ -59,7 +62,7 @@ class Verdict:
     seconds: float = 0.0
 
     def to_dict(self) -> dict[str, Any]:
-        """Returns the verdict for programs (JSON)."""
+        """Return the verdict as a JSON-serializable dict."""
         return {
             "verdict": self.outcome.value,
             "violations": [
@@ -83,7 +86,7 @@ class Verdict:
         }
 
     def faults_around(self, violation: Violation) -> list[Fault]:
-        """Returns the faults active during the witnesses, and the last one that ended before."""
+        """Return the faults that overlap the witnesses, and the last fault that ended earlier."""
         spans = [span_of(self.witnesses[n]) for n in violation.witnesses if n in self.witnesses]
         if not spans:
             return []
@@ -95,7 +98,7 @@ class Verdict:
         return during
 
     def lines(self) -> list[str]:
-        """Returns the verdict for people."""
+        """Return the verdict as human-readable lines."""
         shown = [f"{self.outcome.value.upper()}: {self._summary()}"]
         for found in self.violations:
             shown.append("")
@@ -114,10 +117,11 @@ class Verdict:
     def _summary(self) -> str:
         counts = self.counts
         return (
-            f"{counts.get('operations', 0):,} operations, {counts.get('appends_ok', 0):,} appends "
-            f"acknowledged, {counts.get('appends_info', 0):,} indeterminate, "
-            f"{counts.get('reads_ok', 0):,} reads, {counts.get('deliveries', 0):,} deliveries, "
-            f"{len(self.faults)} faults; judged in {self.seconds:.2f} s"
+            f"{counts.get('operations', 0):,} operations, "
+            f"{counts.get('appends_ok', 0):,} appends acknowledged, "
+            f"{counts.get('appends_info', 0):,} indeterminate, "
+            f"{counts.get('reads_ok', 0):,} reads, {counts.get('deliveries', 0):,} "
+            f"deliveries, {len(self.faults)} faults; checked in {self.seconds:.2f} s"
         )
 
     def _describe(self, record: Record) -> str:
@@ -133,16 +137,16 @@ class Verdict:
 
     def _describe_fault(self, fault: Fault) -> str:
         end = "..." if fault.ret is None else self._at(fault.ret)
-        bit = {True: "bit", False: "did not bite", None: "bite unproven"}[fault.bit]
+        effect = {True: "took effect", False: "no effect", None: "effect unproven"}[fault.bit]
         targets = ",".join(fault.targets) or "-"
-        return f"[{self._at(fault.inv)} .. {end}] {fault.name} on {targets} ({bit})"
+        return f"[{self._at(fault.inv)} .. {end}] {fault.name} on {targets} ({effect})"
 
     def _at(self, ns: int) -> str:
         return f"{(ns - self.begin_ns) / _NS_PER_S:.6f}s"
 
 
 def span_of(record: Record) -> tuple[int, int]:
-    """Returns when a record began and ended, in its clock's nanoseconds."""
+    """Return a record's start and end time, in nanoseconds."""
     begin: int | None = getattr(record, "inv", None)
     if begin is None:
         begin = int(getattr(record, "t", 0))

@@ -1,1 +1,1 @@
-"""Hosts for real processes: namespaces (or proxies) to cut, disks to break, processes to kill."""
+"""Test hosts for real processes: network namespaces or proxies, disks and process control."""

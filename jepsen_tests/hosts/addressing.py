@@ -1,4 +1,4 @@
-"""Which address each party uses for each other: plain on real hosts, through proxies else."""
+"""Address assignment for test clusters: direct in namespaces, otherwise through proxies."""
 
 from __future__ import annotations
 
@@ -15,51 +15,51 @@ RAFT_PORT = 10912
 
 
 class Addressing(Protocol):
-    """Addresses as seen by one party."""
+    """The addresses of a cluster as seen from each host."""
 
     def listen(self, host: str) -> str:
-        """Returns what the nameserver on a host binds."""
+        """Return the listen address of the nameserver on `host`."""
         ...
 
     def nameserver(self, host: str) -> str:
-        """Returns the nameserver's address as the parties on a host use it."""
+        """Return the nameserver address that processes on `host` use."""
         ...
 
     def control(self, host: str) -> str:
-        """Returns where the harness itself asks a process, past every fault."""
+        """Return the address at which the harness reaches `host`, bypassing network faults."""
         ...
 
     def broker_settings(self, replica: str, group: Sequence[str]) -> dict[str, Any]:
-        """Returns `listen_host`, `replicas` and the like for one replica's configuration."""
+        """Return the address settings (`listen_host`, `replicas`) of one replica."""
         ...
 
     def dial(self, host: str) -> dict[str, str]:
-        """Returns what the processes of a host dial in place of the addresses they know."""
+        """Return the map from real addresses to proxy addresses for `host`."""
         ...
 
 
 class HostAddressing:
-    """Every host has an address of its own; the ports are RocketMQ's usual ones."""
+    """Addressing with one IP address per host and RocketMQ's default ports."""
 
     def __init__(self, network: Network, nameserver_host: str = "ns0") -> None:
         self._network = network
         self._nameserver_host = nameserver_host
 
     def listen(self, host: str) -> str:
-        """Returns what the nameserver on a host binds."""
+        """Return the listen address of the nameserver on `host`."""
         return f"{self._network.address(host)}:{NAMESERVER_PORT}"
 
     def nameserver(self, host: str) -> str:
-        """Returns the nameserver's address, the same for everybody."""
+        """Return the nameserver address, which is the same for all hosts."""
         return self.listen(self._nameserver_host)
 
     def control(self, host: str) -> str:
-        """Returns a process's ordinary address: the control host is never cut off."""
+        """Return the ordinary address of `host`; the control host is never partitioned."""
         port = NAMESERVER_PORT if host == self._nameserver_host else CLIENT_PORT
         return f"{self._network.address(host)}:{port}"
 
     def broker_settings(self, replica: str, group: Sequence[str]) -> dict[str, Any]:
-        """Returns the addresses for one replica's configuration, the same on all."""
+        """Return the address settings of one replica."""
         return {
             "listen_host": self._network.address(replica),
             "replicas": [
@@ -73,12 +73,12 @@ class HostAddressing:
         }
 
     def dial(self, host: str) -> dict[str, str]:
-        """Returns nothing: all dial real addresses."""
+        """Return an empty map: no proxies are used."""
         return {}
 
 
 class ProxyAddressing:
-    """All on the loopback, with ports of their own; each party dials its proxies instead."""
+    """Addressing with distinct loopback ports, reached through per-host proxies."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class ProxyAddressing:
         chance: random.Random,
         nameserver_host: str = "ns0",
     ) -> None:
-        """Chooses ports and makes all proxies.
+        """Choose the ports and start all proxies.
 
         Raises:
             HarnessError: There are not enough free ports.
@@ -110,21 +110,21 @@ class ProxyAddressing:
         }
 
     def listen(self, host: str) -> str:
-        """Returns what the nameserver on a host binds."""
+        """Return the listen address of the nameserver on `host`."""
         return f"{LOOPBACK}:{self._nameserver_port}"
 
     def nameserver(self, host: str) -> str:
-        """Returns the nameserver's real address, the same for everybody."""
+        """Return the nameserver's real address, which is the same for all hosts."""
         return self.listen(self._nameserver_host)
 
     def control(self, host: str) -> str:
-        """Returns the real address, which the harness dials as it is."""
+        """Return the real address of `host`; the harness uses no proxy."""
         if host == self._nameserver_host:
             return self.listen(host)
         return f"{LOOPBACK}:{self._client_ports[host]}"
 
     def broker_settings(self, replica: str, group: Sequence[str]) -> dict[str, Any]:
-        """Returns the real addresses, the same on all."""
+        """Return the address settings of one replica, with real addresses."""
         return {
             "listen_host": LOOPBACK,
             "replicas": [
@@ -138,5 +138,5 @@ class ProxyAddressing:
         }
 
     def dial(self, host: str) -> dict[str, str]:
-        """Returns the proxy for each address that the processes of a host know."""
+        """Return the map from real addresses to proxy addresses for `host`."""
         return self._dial[host]

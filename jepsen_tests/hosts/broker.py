@@ -1,10 +1,10 @@
-"""A broker with parts of the harness in it: `python -P -m jepsen_tests.hosts.broker ...`.
+"""Broker entry point with test hooks: `python -P -m jepsen_tests.hosts.broker ...`.
 
-Takes what `python -m broker` takes, and:
+Accepts the arguments of `python -m broker`, and:
 
-    --wall-clock FILE    wall time is off by what the file says (`hosts.skewed_clock`)
-    --plant NAME         a broken part that a run must find (`planted.parts`)
-    --dial FILE          a JSON object: what to dial in place of which address (`hosts.dialing`)
+    --wall-clock FILE    offset the wall clock by the value in FILE (`hosts.skewed_clock`)
+    --plant NAME         plant a fault that the run must detect (`planted_faults.brokers`)
+    --dial FILE          JSON map from real to proxy addresses (`hosts.proxy_dialer`)
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from jepsen_tests.planted_faults.brokers import PLANTS, MakeBroker
 
 
 def main() -> int:
-    """Runs the broker of this process; returns its exit code."""
+    """Run the broker and return its exit code."""
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("--wall-clock", type=Path)
     parser.add_argument("--dial", type=Path)

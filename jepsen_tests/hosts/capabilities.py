@@ -1,4 +1,4 @@
-"""What this machine lets the harness do, found by trying, each with the reason if not."""
+"""Probes for the fault injection features that this machine supports."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _CGROUP = Path("/sys/fs/cgroup")
 
 
 class Backend(Enum):
-    """How hosts are made."""
+    """The mechanism that isolates hosts."""
 
     NETNS_ROOT = "netns-root"
     NETNS_USER = "netns-user"
@@ -26,21 +26,21 @@ class Backend(Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class Capabilities:
-    """For each ability: empty if it is there, else why it is not.
+    """Probe results: an empty string if a feature is available, else the reason it is not.
 
     Attributes:
-        netns: Network namespaces made right here.
-        user_netns: Network namespaces inside a user namespace of our own.
-        nft: A bridge table in a namespace.
+        netns: Network namespaces created directly.
+        user_netns: Network namespaces inside a new user namespace.
+        nft: An nftables bridge table in a namespace.
         tbf: Rate limits on links.
-        packet: Frames carried by a process of ours, for delay and disorder.
-        loop: ext4 images mounted through loop devices, for power loss.
-        bind: Private mounts, for a boot id of each machine's own and small file systems.
-        strace: Failing and slow system calls.
+        packet: Raw packet sockets, for delay and reordering.
+        loop: ext4 images on loop devices, for power loss.
+        bind: Private mounts, for per-host boot ids and small file systems.
+        strace: Injection of errors and delays into system calls.
         cgroup: CPU and memory limits.
         prlimit: Descriptor and file size limits.
-        nested: We are inside a user namespace already.
-        forced: The way to make hosts that was asked for.
+        nested: Whether this process already runs in a user namespace.
+        forced: The backend that the user requested, if any.
     """
 
     netns: str
@@ -58,7 +58,7 @@ class Capabilities:
 
     @property
     def backend(self) -> Backend:
-        """The way to make hosts that was asked for, or the best one here."""
+        """The requested backend, or else the best available backend."""
         if self.forced is not None:
             return self.forced
         if not self.netns and not self.nft:
@@ -68,21 +68,19 @@ class Capabilities:
         return Backend.PROXY
 
     def to_json(self) -> dict[str, str]:
-        """Returns a table for the report: `yes`, or why not."""
+        """Return each feature's status for the report: `yes`, or the reason it is missing."""
         others = ("nested", "forced")
         table = {name: text or "yes" for name, text in asdict(self).items() if name not in others}
         return {"backend": self.backend.value, **table}
 
 
 def choose_hosts(able: Capabilities, wanted: str) -> Capabilities:
-    """Returns the abilities with the way to make hosts that a person asked for.
+    """Return the capabilities with the requested backend selected.
 
-    Args:
-        able: What there is.
-        wanted: `auto`, `netns` (right here, as root), `user` (in a user namespace), or `proxy`.
+    `wanted` is `auto`, `netns` (as root), `user` (in a user namespace) or `proxy`.
 
     Raises:
-        HarnessError: It cannot be done here; the text says why.
+        HarnessError: The backend is unknown or unavailable.
     """
     match wanted:
         case "auto":
@@ -96,14 +94,16 @@ def choose_hosts(able: Capabilities, wanted: str) -> Capabilities:
             reason = "" if able.nested and not able.netns else able.user_netns
             backend = Backend.NETNS_USER
         case _:
-            raise HarnessError(f"no such hosts: {wanted}; there are auto, netns, user and proxy")
+            raise HarnessError(
+                f"unknown kind of hosts {wanted}: expected auto, netns, user or proxy"
+            )
     if reason:
-        raise HarnessError(f"hosts of kind {wanted} cannot be made here: {reason}")
+        raise HarnessError(f"hosts of kind {wanted} are not available on this machine: {reason}")
     return replace(able, forced=backend)
 
 
 def probe_capabilities() -> Capabilities:
-    """Tries everything; takes a few tenths of a second and leaves nothing behind."""
+    """Probe all features. Takes a few tenths of a second and cleans up after itself."""
     if sys.platform != "linux":
         no = f"needs Linux, this is {sys.platform}"
         return Capabilities(
@@ -211,7 +211,7 @@ def _probe_cgroup() -> str:
 
 
 def tool_versions() -> dict[str, str]:
-    """Returns the versions of what a run depends on, for its report."""
+    """Return the versions of Python, the kernel and the network tools, for the report."""
     found = {"python": sys.version.split()[0], "kernel": os.uname().release}
     for name, arguments in (("nft", ["nft", "--version"]), ("ip", ["ip", "-V"])):
         if _has(arguments[0]):

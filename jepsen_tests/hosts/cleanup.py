@@ -1,4 +1,4 @@
-"""Undoes what a run has set up, whatever way the run ends: in order, by exception, by signal."""
+"""Teardown of a run's resources on normal exit, exception or signal."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ logger = logging.getLogger(__name__)
 
 
 class RunStoppedError(DLedgerError):
-    """A signal asked the run to end."""
+    """The run was stopped by a signal."""
 
     definite = True
 
 
 class CleanUp:
-    """A stack of undo steps, run once, the newest first.
+    """A stack of cleanup steps, each run once, in reverse order of registration.
 
-    As a context manager it also runs at interpreter exit and turns SIGTERM, SIGINT and SIGHUP into
-    `RunStoppedError` in the main thread, so that the steps of everybody run in order.
+    As a context manager it also runs at interpreter exit, and converts SIGTERM, SIGINT and SIGHUP
+    into `RunStoppedError` in the main thread so that all steps run in order.
     """
 
     def __init__(self) -> None:
@@ -35,12 +35,12 @@ class CleanUp:
         self._old: dict[int, object] = {}
 
     def add(self, name: str, step: Callable[[], object]) -> None:
-        """Registers a step; `name` is for the log line if it fails."""
+        """Register a step; `name` is logged if the step fails."""
         with self._lock:
             self._steps.append((name, step))
 
     def run(self) -> list[str]:
-        """Runs all steps; returns what failed. A failing step keeps no other from running."""
+        """Run all steps, continuing after failures, and return the error messages."""
         failures: list[str] = []
         while True:
             with self._lock:
@@ -54,7 +54,7 @@ class CleanUp:
                 logger.warning("clean-up step failed name=%s error=%s", name, error)
 
     def __enter__(self) -> Self:
-        """Begins to listen for signals."""
+        """Install the exit and signal handlers."""
         atexit.register(self.run)
         if threading.current_thread() is threading.main_thread():
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -62,7 +62,7 @@ class CleanUp:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        """Runs all steps and gives the signals back."""
+        """Run all steps and restore the previous signal handlers."""
         self.run()
         atexit.unregister(self.run)
         for number, handler in self._old.items():
@@ -70,7 +70,7 @@ class CleanUp:
                 signal.signal(number, handler)  # type: ignore[arg-type]
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        # A second signal must not interrupt the clean-up that the first has begun.
+        # A second signal must not interrupt the cleanup.
         for known in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(known, signal.SIG_IGN)
         raise RunStoppedError(f"stopped by {signal.Signals(number).name}")

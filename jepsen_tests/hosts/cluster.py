@@ -1,4 +1,4 @@
-"""A cluster under test: every replica a process on a host of its own, whatever makes the hosts."""
+"""The cluster under test: one process per replica, each on its own host."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ _LETTERS = "abcdefghijklmnopqrstuvwxyz"
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterPlan:
-    """What to run.
+    """The size and configuration of a cluster under test.
 
     Attributes:
-        broker_module: Package run for a replica; the harness's own to plant a fault or a clock.
-        broker_arguments: Further arguments of that module, by replica id or `*` for all.
-        wall_clocks: Each replica's wall time is off by what a file of its own says; needs the
-            harness's broker module.
-        settings: Further keys of every `broker.toml`, nested.
+        broker_module: The module that runs a replica. Planted faults, skewed clocks and
+            proxies require `jepsen_tests.hosts.broker`.
+        broker_arguments: Extra arguments for that module, by replica id, or `*` for all.
+        wall_clocks: Whether each replica reads a wall clock offset from its own file.
+        settings: Extra nested settings for every `broker.toml`.
     """
 
     groups: int = 1
@@ -47,20 +47,20 @@ class ClusterPlan:
     settings: Mapping[str, Any] = field(default_factory=dict)
 
     def group_names(self) -> list[str]:
-        """Returns the broker names."""
+        """Return the names of the broker groups."""
         return [f"broker-{letter}" for letter in _LETTERS[: self.groups]]
 
     def replica_ids(self, group: str) -> list[str]:
-        """Returns a group's replicas; each is the name of its host as well."""
+        """Return a broker group's replica ids, which are also the host names."""
         return [f"{group}-{number}" for number in range(self.replicas)]
 
     def all_replicas(self) -> list[str]:
-        """Returns all replicas of all groups."""
+        """Return the replica ids of all broker groups."""
         return [replica for group in self.group_names() for replica in self.replica_ids(group)]
 
 
 class ClusterUnderTest:
-    """Starts, asks, kills, pauses and restarts processes. One thread at a time, but `status`."""
+    """Controller for a cluster's processes. Only `status` is thread-safe."""
 
     nameserver_host = "ns0"
 
@@ -86,7 +86,7 @@ class ClusterUnderTest:
     # --- set-up -----------------------------------------------------------------------------------
 
     def prepare(self) -> None:
-        """Writes every process's configuration."""
+        """Write the configuration of every process."""
         name = self.nameserver_host
         home = self.directory / name
         home.mkdir(parents=True, exist_ok=True)
@@ -130,78 +130,78 @@ class ClusterUnderTest:
 
     @property
     def replicas(self) -> list[str]:
-        """All replicas."""
+        """The ids of all replicas."""
         return self.plan.all_replicas()
 
     def group_of(self, replica: str) -> str:
-        """Returns the broker name of a replica."""
+        """Return the name of a replica's broker group."""
         return replica.rpartition("-")[0]
 
     # --- processes --------------------------------------------------------------------------------
 
     def start(self, name: str) -> int:
-        """Starts a process that does not run; returns its pid."""
+        """Start a process unless it is running, and return its pid."""
         return self.pid(name) or self._supervisor.start(self._plans[name])
 
     def start_all(self) -> None:
-        """Starts everything."""
+        """Start the nameserver and all replicas."""
         for name in (self.nameserver_host, *self.replicas):
             self.start(name)
 
     def pid(self, name: str) -> int | None:
-        """Returns the pid of a running process."""
+        """Return the pid of a process, or None if it is not running."""
         return self._supervisor.running_pid(self._plans[name])
 
     def signal(self, name: str, number: signal.Signals) -> int:
-        """Sends a signal; returns the pid.
+        """Send a signal to a process and return its pid.
 
         Raises:
-            HarnessError: The process does not run.
+            HarnessError: The process is not running.
         """
         pid = self._supervisor.signal(self._plans[name], number)
         if pid is None:
-            raise HarnessError(f"{name} does not run: {log_tail(self._plans[name])}")
+            raise HarnessError(f"{name} is not running: {log_tail(self._plans[name])}")
         return pid
 
     def kill(self, name: str) -> int:
-        """Ends a process by SIGKILL; returns the pid it had."""
+        """Kill a process with SIGKILL, wait for it to exit and return its pid."""
         pid = self.signal(name, signal.SIGKILL)
         if not self._supervisor.wait_gone(self._plans[name], pid, 10.0):
-            raise HarnessError(f"{name} (pid {pid}) survives SIGKILL")
+            raise HarnessError(f"{name} (pid {pid}) is still running after SIGKILL")
         return pid
 
     def wait_gone(self, name: str, timeout_s: float) -> int | None:
-        """Waits until a process has ended; returns its exit code, `None` if it still runs."""
+        """Wait for a process to exit and return its exit code, or None on timeout."""
         pid = self._supervisor.last_pid(self._plans[name])
         if pid is None or not self._supervisor.wait_gone(self._plans[name], pid, timeout_s):
             return None
         return self._supervisor.exit_code(pid)
 
     def stop_all(self, grace_s: float = 5.0) -> None:
-        """Stops everything, the nameserver last."""
+        """Stop all processes, the nameserver last."""
         plans = list(self._plans.values())
         for module in ("broker", "nameserver"):
             chosen = [p for p in plans if (p.module == "nameserver") == (module == "nameserver")]
             self._supervisor.stop_all(chosen, grace_s)
 
     def log_path(self, name: str) -> Path:
-        """Returns where a process's log lies."""
+        """Return the path of a process's log."""
         return self._plans[name].log_path
 
     def log_tail(self, name: str) -> str:
-        """Returns the last lines of a process's log."""
+        """Return the last lines of a process's log."""
         return log_tail(self._plans[name])
 
     # --- clocks -----------------------------------------------------------------------------------
 
     def clock_file(self, replica: str) -> Path:
-        """Returns the file that says how far off a replica's wall time is."""
+        """Return the file that holds a replica's wall clock offset."""
         return self.directory / replica / "wall-clock"
 
     def wall_offset_ms(self, replica: str) -> int | None:
-        """Returns how far off a replica's wall time is by its own words; good to its answer time.
+        """Return a replica's wall clock offset as it reports it, or None if it does not respond.
 
-        None if it does not answer.
+        The result is accurate to within the response time.
         """
         address = self.addressing.control(replica)
         table = self.network.call(lambda: probe.broker_runtime(address, timeout_s=1.0))
@@ -210,7 +210,7 @@ class ClusterUnderTest:
     # --- state ------------------------------------------------------------------------------------
 
     def status(self, timeout_s: float = 0.5) -> ClusterStatus:
-        """Asks all processes from the control host. Any thread may call it."""
+        """Query the status of all processes from the control host. Thread-safe."""
         questions = [
             ReplicaQuestion(
                 group=group,
@@ -226,16 +226,16 @@ class ClusterUnderTest:
         return self.network.call(lambda: ask_cluster([nameserver], questions, timeout_s=timeout_s))
 
     def leader(self, group: str) -> str | None:
-        """Returns the serving leader of a group, of the highest term."""
+        """Return the broker group's serving leader with the highest term, if any."""
         return next(g.leader for g in self.status().groups if g.name == group)
 
     def wait(
         self, condition: Callable[[ClusterStatus], bool], timeout_s: float, what: str
     ) -> ClusterStatus:
-        """Waits until the status meets a condition.
+        """Poll until the cluster status satisfies `condition`.
 
         Raises:
-            HarnessError: It does not in time.
+            HarnessError: The timeout expired.
         """
         deadline = self._clock.monotonic() + timeout_s
         while not condition(status := self.status()):
@@ -245,17 +245,17 @@ class ClusterUnderTest:
         return status
 
     def wait_serving(self, timeout_s: float = 30.0) -> ClusterStatus:
-        """Waits until every group has a serving leader and the nameserver answers."""
+        """Wait until every broker group has a serving leader and the nameserver responds."""
         return self.wait(
             lambda s: s.is_serving and all(n.alive for n in s.nameservers), timeout_s, "serving"
         )
 
     def wait_healthy(self, timeout_s: float = 60.0) -> ClusterStatus:
-        """Waits until every replica answers and has caught up with its leader."""
+        """Wait until every replica responds and has caught up with its leader."""
         return self.wait(Recovery().is_done, timeout_s, "healthy")
 
     def wait_leader_change(self, group: str, term: int, timeout_s: float) -> ReplicaStatus | None:
-        """Waits for a serving leader of a higher term; returns it, `None` if there is none."""
+        """Wait for a serving leader with a term above `term`; return it, or None on timeout."""
         deadline = self._clock.monotonic() + timeout_s
         while self._clock.monotonic() < deadline:
             for found in self.status(0.3).groups:
@@ -267,12 +267,12 @@ class ClusterUnderTest:
         return None
 
     def describe(self) -> dict[str, Any]:
-        """Returns the plan for the report."""
+        """Return the cluster's parameters for the report."""
         return {**asdict(self.plan), "network": self.network.kind, "volumes": self.volumes.kind}
 
 
 def describe(status: ClusterStatus) -> str:
-    """Returns one line about all replicas."""
+    """Return a one-line summary of all replicas."""
     parts = [
         f"{r.id}: {r.role or ('silent' if r.alive else 'gone')} term={r.term} "
         f"commit={r.commit_index} applied={r.applied_index}"
@@ -283,7 +283,7 @@ def describe(status: ClusterStatus) -> str:
 
 
 def process_state(pid: int) -> str:
-    """Returns the kernel's letter for a process: `S`, `R`, `T` (stopped), empty if gone."""
+    """Return a process's state from /proc (`S`, `R`, `T`, ...), or "" if it has exited."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
     except OSError:
@@ -292,6 +292,6 @@ def process_state(pid: int) -> str:
 
 
 def new_run_id(chance: random.Random | None = None) -> str:
-    """Returns a short text that no other run on this machine has right now."""
+    """Return a short random id that distinguishes concurrent runs on this machine."""
     number = (chance or random.SystemRandom()).getrandbits(20)
     return f"{number:05x}{os.getpid() % 1000:03d}"

@@ -1,4 +1,4 @@
-"""Links between namespaces that delay, repeat, reorder, damage or lose frames, per direction."""
+"""Links between namespaces that delay, duplicate, reorder, corrupt or drop frames."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ _ANSWER_S = 10.0
 
 
 class SwitchProcess:
-    """The process that carries frames (`packet_switch`), as the harness sees it."""
+    """Handle to a `packet_switch` subprocess."""
 
     def __init__(self, prefix: Sequence[str], seed: str) -> None:
-        """Starts it.
+        """Start the process.
 
         Args:
-            prefix: Puts it into the bridge's namespace.
-            seed: Of every frame's fate.
+            prefix: Command prefix that enters the bridge's namespace.
+            seed: Random seed for the faults applied to frames.
         """
         module = "jepsen_tests.hosts.packet_switch"
         self._child = subprocess.Popen(
@@ -43,10 +43,10 @@ class SwitchProcess:
         )
 
     def ask(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Has a command done; returns the answer.
+        """Send a command and return the response.
 
         Raises:
-            HarnessError: It could not be done, or the process has ended.
+            HarnessError: The command failed or the process has exited.
         """
         timer = threading.Timer(_ANSWER_S, self._child.kill)
         timer.start()
@@ -57,18 +57,18 @@ class SwitchProcess:
             self._child.stdin.flush()
             line = self._child.stdout.readline()
         except OSError as error:
-            raise HarnessError(f"the packet switch: {error}") from error
+            raise HarnessError(f"cannot communicate with the packet switch: {error}") from error
         finally:
             timer.cancel()
         if not line:
-            raise HarnessError(f"the packet switch ended: {self._last_words()}")
+            raise HarnessError(f"the packet switch exited: {self._last_words()}")
         answer: dict[str, Any] = json.loads(line)
         if "error" in answer:
-            raise HarnessError(f"the packet switch: {answer['error']}")
+            raise HarnessError(f"packet switch command failed: {answer['error']}")
         return answer
 
     def close(self) -> None:
-        """Ends it."""
+        """Stop the process."""
         for pipe in (self._child.stdin, self._child.stdout, self._child.stderr):
             if pipe is not None:
                 with contextlib.suppress(OSError):
@@ -86,15 +86,15 @@ class SwitchProcess:
 
 
 class BadLinks:
-    """Puts hosts behind the switch process for as long as one of their links is bad."""
+    """Router that diverts a host through the packet switch while it has a faulty link."""
 
     def __init__(self, switch: str, namespaces: Iterable[str], clean_up: CleanUp) -> None:
-        """Prepares; nothing is started before the first bad link.
+        """Initialize; the packet switch starts when the first link becomes faulty.
 
         Args:
-            switch: Namespace of the bridge `br0`.
-            namespaces: Those of all hosts, each with its link `e0`.
-            clean_up: Ends the process.
+            switch: The namespace of the bridge `br0`.
+            namespaces: The namespaces of all hosts, each with an interface `e0`.
+            clean_up: Receives the step that stops the packet switch.
         """
         self._switch = switch
         self._namespaces = list(namespaces)
@@ -103,14 +103,14 @@ class BadLinks:
         self._ports: set[str] = set()
 
     def set(self, links: Mapping[tuple[str, str], LinkShape], seed: str) -> None:
-        """Makes these links bad and all others well.
+        """Apply faults to these links and heal all other links.
 
         Args:
-            links: By port of the sender (`pN`) and address of the receiver.
-            seed: For the process, if it has not been started yet.
+            links: Faults by (sender's port `pN`, receiver's address).
+            seed: Random seed for the packet switch, if it is not running yet.
 
         Raises:
-            HarnessError: A step failed.
+            HarnessError: A system command or the packet switch failed.
         """
         ports = {port for port, _ in links}
         if self._process is None:
@@ -126,7 +126,7 @@ class BadLinks:
         self._ports = ports
 
     def counts(self) -> Counter[str]:
-        """Returns what has happened to frames so far, on all links together."""
+        """Return the frame counters, summed over all links."""
         total: Counter[str] = Counter()
         if self._process is not None:
             for counts in self._process.ask({})["counts"].values():
@@ -135,7 +135,7 @@ class BadLinks:
 
     def _start(self, seed: str) -> SwitchProcess:
         for namespace in self._namespaces:
-            # Frames must be whole and carry real checksums: nobody completes them on this way.
+            # Disable offloading: on this path nothing segments frames or fills in checksums.
             words = [word for name in _OFFLOADS for word in (name, "off")]
             run_tool(["ip", "netns", "exec", namespace, "ethtool", "-K", "e0", *words])
         prefix = ("nsenter", f"--net={Path('/run/netns') / self._switch}", "--")

@@ -1,4 +1,4 @@
-"""What a bad link does to each frame: late, twice, out of order, damaged or not at all. Pure."""
+"""Model of a link that delays, duplicates, reorders, corrupts or drops frames. No I/O."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ _PAYLOAD_AT = 14 + 20 + 20  # Ethernet, IPv4 and TCP without options
 
 @dataclass(frozen=True, kw_only=True)
 class LinkShape:
-    """How bad one direction between two hosts is.
+    """Fault parameters for one direction between two hosts.
 
     Attributes:
-        delay_ms: Every frame is this late.
-        jitter_ms: And up to this much earlier or later; the order is kept.
-        loss: Share of frames that never arrive.
-        duplicate: Share of frames that arrive twice.
-        reorder: Share of frames that overtake those under way.
-        corrupt: Share of TCP frames with a flipped bit of the payload; checksums turn it into loss.
+        delay_ms: Delay of every frame.
+        jitter_ms: Maximum random deviation from the delay; preserves frame order.
+        loss: Fraction of frames dropped.
+        duplicate: Fraction of frames delivered twice.
+        reorder: Fraction of frames that overtake the frames in flight.
+        corrupt: Fraction of TCP frames with one payload bit flipped. The receiver's checksum
+            turns this into loss.
     """
 
     delay_ms: float = 0.0
@@ -37,20 +38,20 @@ class LinkShape:
     corrupt: float = 0.0
 
     def to_json(self) -> dict[str, float]:
-        """Returns the shape for another process."""
+        """Return the parameters as a JSON-serializable dict."""
         return asdict(self)
 
     @classmethod
     def from_json(cls, table: Mapping[str, Any]) -> LinkShape:
-        """Reads what `to_json` wrote."""
+        """Build a shape from the output of `to_json`."""
         return cls(**{name: float(value) for name, value in table.items()})
 
 
 class ShapedLink:
-    """One direction between two hosts: frames go in, and come out when it is their time.
+    """The queue of frames in flight in one direction between two hosts.
 
-    The order of frames is kept but for those that overtake, as on a real path. Every choice comes
-    from one seeded source, so equal seeds and equal frames have equal fates.
+    Frames stay in order unless chosen for reordering. All choices come from one seeded generator,
+    so the same seed and frames give the same result.
     """
 
     def __init__(self, shape: LinkShape, chance: random.Random) -> None:
@@ -62,12 +63,7 @@ class ShapedLink:
         self.counts: Counter[str] = Counter()
 
     def put(self, frame: bytes, now: float) -> None:
-        """Takes a frame.
-
-        Args:
-            frame: From the Ethernet header on.
-            now: Seconds of any clock that never goes back.
-        """
+        """Enqueue an Ethernet frame; `now` is a monotonic time in seconds."""
         shape, chance, counts = self._shape, self._chance, self.counts
         counts["seen"] += 1
         if shape.loss and chance.random() < shape.loss:
@@ -101,23 +97,23 @@ class ShapedLink:
         heapq.heappush(self._heap, (due, next(self._numbers), frame))
 
     def take(self, now: float) -> list[bytes]:
-        """Returns the frames whose time has come, in their order."""
+        """Dequeue and return the frames that are due, in order."""
         found = []
         while self._heap and self._heap[0][0] <= now:
             found.append(heapq.heappop(self._heap)[2])
         return found
 
     def next_due(self) -> float | None:
-        """Returns when the next frame leaves; None if there is none."""
+        """Return the time at which the next frame is due, or None if the queue is empty."""
         return self._heap[0][0] if self._heap else None
 
     def drain(self) -> list[bytes]:
-        """Returns all frames under way, in their order; for when the link gets well."""
+        """Dequeue and return all frames in order, for when the link heals."""
         return self.take(float("inf"))
 
 
 def is_tcp_payload(frame: bytes) -> bool:
-    """Whether a frame is IPv4 and TCP and carries data behind the headers."""
+    """Return whether a frame is an IPv4 TCP segment with a payload."""
     return (
         len(frame) > _PAYLOAD_AT + 12
         and frame[12:14] == b"\x08\x00"
@@ -126,7 +122,7 @@ def is_tcp_payload(frame: bytes) -> bool:
 
 
 def flip_bit(frame: bytes, chance: random.Random) -> bytes:
-    """Returns the frame with one bit of its TCP payload flipped."""
+    """Return the frame with one bit of its TCP payload flipped."""
     damaged = bytearray(frame)
     damaged[chance.randrange(_PAYLOAD_AT + 12, len(frame))] ^= 1 << chance.randrange(8)
     return bytes(damaged)

@@ -1,4 +1,4 @@
-"""Threads of this process that live in another network namespace."""
+"""A thread pool that runs in another network namespace."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ _CLONE_NEWNET = 0x40000000
 
 
 class NamespaceThread:
-    """Calls functions on threads inside a namespace. Threads they start are inside as well."""
+    """Executor inside a network namespace. Threads that it starts inherit the namespace."""
 
     def __init__(self, namespace: Path) -> None:
         self._namespace = namespace
         self._pool = ThreadPoolExecutor(4, initializer=self._enter, thread_name_prefix="netns")
 
     def call(self, function: Callable[[], T]) -> T:
-        """Calls a function there and returns its result. Any thread may call."""
+        """Call a function inside the namespace and return its result. Thread-safe."""
         return self._pool.submit(function).result()
 
     def close(self) -> None:
-        """Ends the threads once they are idle."""
+        """Shut down the pool without waiting for running calls."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _enter(self) -> None:

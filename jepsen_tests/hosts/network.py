@@ -1,10 +1,10 @@
-"""Hosts on a bridge, as network namespaces: links to cut, thin out and slow down.
+"""Hosts as network namespaces on a bridge, with partitions, packet loss and rate limits.
 
-    dl<run>s          the bridge with one port per host and an nft table; no address, no route out
-    dl<run>h1 ...     one namespace per host, 10.77.0.1 ..., one link `e0` to the bridge
+    dl<run>s          the bridge, one port per host, and an nft table; no address or route
+    dl<run>h1 ...     one namespace per host, 10.77.0.1 ..., linked to the bridge by `e0`
 
-Every namespace carries the run's id, so that cleaning up touches nothing of anybody else's. Links,
-bridge, tables and queues die with their namespaces.
+Every namespace name contains the run id, so cleanup never touches other runs. Deleting a namespace
+deletes its links, bridge, tables and queues.
 """
 
 from __future__ import annotations
@@ -48,47 +48,45 @@ class Network(Protocol):
     kind: str
 
     def address(self, host: str) -> str:
-        """Returns a host's IP address."""
+        """Return a host's IP address."""
         ...
 
     def command_prefix(self, host: str) -> tuple[str, ...]:
-        """Returns what stands before a command so that it runs on the host."""
+        """Return the prefix that runs a command on `host`."""
         ...
 
     def cut(self, pairs: Iterable[Pair]) -> None:
-        """Drops what goes from the first to the second host of each pair; replaces older cuts."""
+        """Block traffic for each (source, destination) pair, replacing earlier cuts."""
         ...
 
     def dropped(self) -> int:
-        """Returns how many packets (or, with proxies, chunks) cuts have kept back so far."""
+        """Return the amount of traffic that cuts have blocked: packets, or bytes with proxies."""
         ...
 
     def call(self, function: Callable[[], T]) -> T:
-        """Calls a function in a thread on the control host, which no cut ever touches."""
+        """Call a function on the control host, which is never partitioned."""
         ...
 
     def reset(self) -> None:
-        """Ends every cut and whatever else is bad about links."""
+        """Heal all cuts and link faults."""
         ...
 
 
 class NamespaceNetwork:
-    """Hosts as network namespaces. Not thread-safe, but for `dropped` and `call`."""
+    """A network of namespaces. Only `dropped` and `call` are thread-safe."""
 
     kind = "netns"
 
     def __init__(self, run_id: str, hosts: Sequence[str], clean_up: CleanUp) -> None:
-        """Makes the namespaces.
+        """Create the namespaces, including one for the control host.
 
-        Args:
-            run_id: A few letters and digits that only this run has.
-            hosts: Names; the control host is added.
+        `run_id` is a short alphanumeric id that is unique to this run.
 
         Raises:
-            HarnessError: A step failed. The clean-up removes what was made.
+            HarnessError: A system command failed. `clean_up` removes the partial setup.
         """
         if len(hosts) > 200:
-            raise HarnessError(f"at most 200 hosts, not {len(hosts)}")
+            raise HarnessError(f"invalid host count {len(hosts)}: expected at most 200")
         self._switch = f"dl{run_id}s"
         self._numbers = {name: number for number, name in enumerate([*hosts, CONTROL], start=1)}
         self._spaces = {name: f"dl{run_id}h{number}" for name, number in self._numbers.items()}
@@ -124,24 +122,24 @@ class NamespaceNetwork:
     # --- Network --------------------------------------------------------------------------------
 
     def address(self, host: str) -> str:
-        """Returns a host's IP address."""
+        """Return a host's IP address."""
         return f"{_PREFIX}{self._numbers[host]}"
 
     def port(self, host: str) -> str:
-        """Returns the name of a host's port on the bridge."""
+        """Return the name of a host's port on the bridge."""
         return f"p{self._numbers[host]}"
 
     def namespace(self, host: str) -> str:
-        """Returns the name of a host's namespace."""
+        """Return the name of a host's namespace."""
         return self._spaces[host]
 
     def command_prefix(self, host: str) -> tuple[str, ...]:
-        """Returns what stands before a command so that it runs on the host."""
+        """Return the prefix that runs a command on `host`."""
         # Not `ip netns exec`: that makes a mount namespace too, which would pin mounted images.
         return ("nsenter", f"--net={_NETNS_DIRECTORY / self._spaces[host]}", "--")
 
     def cut(self, pairs: Iterable[Pair]) -> None:
-        """Drops what goes from the first to the second host of each pair, at one instant."""
+        """Atomically replace the set of blocked (source, destination) pairs."""
         elements = sorted(
             f'"{from_port}" . "{to_port}"'
             for a, b in set(pairs)
@@ -154,46 +152,44 @@ class NamespaceNetwork:
         self._nft(script)
 
     def dropped(self) -> int:
-        """Returns how many packets cuts have dropped so far."""
+        """Return the number of packets that cuts have dropped."""
         return self._counter("dropped")
 
     def call(self, function: Callable[[], T]) -> T:
-        """Calls a function in a thread on the control host, which no cut ever touches."""
+        """Call a function on the control host, which is never partitioned."""
         return self._control.call(function)
 
     # --- degraded links ---------------------------------------------------------------------------
 
     def set_loss(self, hosts: Iterable[str], percent: int) -> None:
-        """Drops this share of what the hosts send; 0 ends it."""
+        """Drop `percent` of the packets that the hosts send; 0 disables loss."""
         self._lossy = (tuple(hosts), percent)
         self._apply_rules()
 
     def lost(self) -> int:
-        """Returns how many packets loss has taken so far."""
+        """Return the number of packets dropped by `set_loss`."""
         return self._counter("lost")
 
     def cut_port(self, hosts: Iterable[str], tcp_port: int) -> None:
-        """Drops what goes to or from one TCP port of the hosts; no host ends it."""
+        """Block one TCP port of the hosts in both directions; pass no hosts to unblock it."""
         self._closed = tuple((host, tcp_port) for host in hosts)
         self._apply_rules()
 
     def set_links(self, links: Mapping[Pair, LinkShape], seed: str) -> None:
-        """Makes what goes from the first to the second host of each pair late, doubled and so on.
-
-        Replaces what was set before; nothing makes all links well.
+        """Replace the faults of the (source, destination) links; an empty map heals all links.
 
         Raises:
-            HarnessError: It could not be done.
+            HarnessError: A system command or the packet switch failed.
         """
         by_port = {(self.port(a), self.address(b)): shape for (a, b), shape in links.items()}
         self._links.set(by_port, seed)
 
     def link_counts(self) -> Counter[str]:
-        """Returns what has happened to frames on bad links so far: `seen`, `delayed`, ..."""
+        """Return the frame counters of the faulty links: `seen`, `delayed`, ..."""
         return self._links.counts()
 
     def set_rate(self, host: str, rate: str) -> None:
-        """Limits what a host sends, e.g. `1mbit`; empty ends it."""
+        """Limit a host's outgoing rate, e.g. to `1mbit`; "" removes the limit."""
         space = self._spaces[host]
         try_tool(["tc", "-n", space, "qdisc", "del", "dev", "e0", "root"])
         if rate:
@@ -201,7 +197,7 @@ class NamespaceNetwork:
             run_tool(["tc", "-n", space, "qdisc", "add", "dev", "e0", "root", *shape])
 
     def queue_drops(self, host: str) -> tuple[int, int]:
-        """Returns (packets dropped, packets held back) by a host's rate limit."""
+        """Return the numbers of packets (dropped, throttled) by a host's rate limit."""
         space = self._spaces[host]
         text = run_tool(["tc", "-n", space, "-s", "-j", "qdisc", "show", "dev", "e0"])
         found: dict[str, Any] = next(
@@ -210,7 +206,7 @@ class NamespaceNetwork:
         return int(found.get("drops", 0)), int(found.get("overlimits", 0))
 
     def reset(self) -> None:
-        """Ends every cut and every degradation."""
+        """Heal all cuts and link faults."""
         self.cut(())
         self._lossy, self._closed = ((), 0), ()
         self._apply_rules()
@@ -218,16 +214,16 @@ class NamespaceNetwork:
         for host in self._numbers:
             try_tool(["tc", "-n", self._spaces[host], "qdisc", "del", "dev", "e0", "root"])
 
-    # --- inside -----------------------------------------------------------------------------------
+    # --- internals ---
 
     def _ports(self, host: str) -> tuple[str, str]:
-        """Returns the names that a host's port on the bridge may have right now."""
+        """Return both names that a host's bridge port can have: direct and detoured."""
         port = self.port(host)
         return port, detour_port(port)
 
     def _apply_rules(self) -> None:
-        """Writes all rules anew, at one instant: cuts, closed ports, loss."""
-        # IP only: a lost ARP reply would cut both directions of a one-way cut, and for a second.
+        """Atomically rewrite the rules for cuts, blocked ports and loss."""
+        # Match IP only: a dropped ARP reply would make a one-way cut two-way for a second.
         rule = "add rule bridge dl f ether type ip "
         cuts = "meta iifname . meta oifname @cuts counter name dropped drop"
         script = f"flush chain bridge dl f\n{rule}{cuts}\n"

@@ -1,17 +1,18 @@
-"""A process that carries frames for hosts with bad links: `python -P -m ...packet_switch SEED`.
+"""Process that forwards frames over faulty links: `python -P -m ...packet_switch SEED`.
 
-It runs in the namespace of the bridge. For a host whose link turns bad, the bridge port is taken
-out and a detour put in, with this process in its middle:
+It runs in the bridge's namespace. When a host's link becomes faulty, the host's port is detached
+from the bridge and its traffic takes a detour through this process:
 
     host e0 ──── pN  ▒ this process ▒  iN ──── xN  bridge
 
-Standard input has one JSON object a line, standard output one answer for each:
+It reads one JSON command per line from stdin and writes one response per line to stdout:
 
     {"ports": ["p1"], "links": [["p1", "10.77.0.2", {"delay_ms": 20, ...}], ...]}
     {"counts": {"p1 10.77.0.2": {"seen": 812, "delayed": 812}, ...}}
 
-`ports` and `links` replace what was before; frames under way leave at once. Without `links` the
-counts so far are returned. Ends when its standard input does. IPv4 only: ARP is never harmed.
+`ports` and `links` replace the previous configuration and flush the frames in flight. A command
+without `links` only returns the counters. The process exits when stdin is closed. Faults apply to
+IPv4 only, never to ARP.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ _BUFFER_BYTES: Final = 8 * 1024 * 1024
 
 
 def detour_port(port: str) -> str:
-    """Returns the name of the bridge's port in place of `pN` while the detour is in use."""
+    """Return the name of the bridge port that replaces `pN` during a detour."""
     return f"x{port[1:]}"
 
 
 def inner_port(port: str) -> str:
-    """Returns the name of the detour's other end, where this process puts frames."""
+    """Return the name of the detour's other end, to which this process writes frames."""
     return f"i{port[1:]}"
 
 
@@ -56,7 +57,7 @@ def _open(name: str) -> socket.socket:
 
 
 class PacketSwitch:
-    """Carries frames between `pN` and `iN` of each host, badly where asked."""
+    """Forwarder between each host's `pN` and `iN` that applies the configured faults."""
 
     def __init__(self, seed: str) -> None:
         self._seed = seed
@@ -68,7 +69,7 @@ class PacketSwitch:
         self.counts: dict[str, Counter[str]] = {}
 
     def configure(self, ports: list[str], links: list[list[Any]]) -> None:
-        """Replaces the ports carried and the links that are bad."""
+        """Replace the forwarded ports and the faulty links."""
         self._forget()
         self._turn += 1
         for port in ports:
@@ -77,13 +78,13 @@ class PacketSwitch:
                 sockets[port] = found
                 self._selector.register(found, selectors.EVENT_READ, (kind, port))
         for port, address, shape in links:
-            # A seed of each link's own: the fate of its frames does not hang on other traffic.
+            # Seed each link separately, so that its faults do not depend on other traffic.
             chance = random.Random(f"{self._seed}-{self._turn}-{port}-{address}")
             link = ShapedLink(LinkShape.from_json(shape), chance)
             self._links[port, socket.inet_aton(address)] = link
 
     def read_counts(self) -> dict[str, Counter[str]]:
-        """Returns what has happened on each bad link since the start."""
+        """Return each faulty link's counters since the process started."""
         total = {name: Counter(counts) for name, counts in self.counts.items()}
         for (port, address), link in self._links.items():
             name = f"{port} {socket.inet_ntoa(address)}"
@@ -91,11 +92,11 @@ class PacketSwitch:
         return total
 
     def watch(self, file: Any) -> None:
-        """Waits for a command as well."""
+        """Make `poll` return when `file` is readable."""
         self._selector.register(file, selectors.EVENT_READ, None)
 
     def turn(self) -> bool:
-        """Carries what is there and what is due; returns whether a command waits."""
+        """Forward received and due frames, and return whether a command is pending."""
         dues = [due for link in self._links.values() if (due := link.next_due()) is not None]
         timeout_s = max(0.0, min(dues) - time.monotonic()) if dues else None
         commanded = False
@@ -119,7 +120,7 @@ class PacketSwitch:
                 frame = source.recv(_FRAME_MAX)
             except BlockingIOError:
                 return
-            except OSError:  # the interface went down or away; so will we
+            except OSError:  # the interface is down or was removed
                 return
             link = None
             if kind == "out" and frame[12:14] == b"\x08\x00":
@@ -143,19 +144,19 @@ class PacketSwitch:
 
 
 def _send(target: socket.socket, frame: bytes) -> None:
-    # A full queue or a vanished interface loses the frame, as on any wire.
+    # Like a real link, drop the frame if the queue is full or the interface is gone.
     with contextlib.suppress(OSError):
         target.send(frame)
 
 
 def main() -> int:
-    """Serves commands until standard input ends."""
+    """Serve commands until stdin is closed."""
     switch = PacketSwitch(sys.argv[1])
     switch.watch(sys.stdin)
     while True:
         if not switch.turn():
             continue
-        line = sys.stdin.buffer.readline()  # one at a time: the next comes after the answer
+        line = sys.stdin.buffer.readline()  # the harness sends one command at a time
         if not line:
             return 0
         command = json.loads(line)

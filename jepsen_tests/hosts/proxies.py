@@ -1,15 +1,13 @@
-"""Links between parties on one machine without namespaces: a TCP proxy for each directed pair.
+"""Network partitions without namespaces, using one TCP proxy per directed pair of hosts.
 
-Every party dials every other one through a listener of that pair's own. What a link does:
+* A proxy never drops bytes from a stream. A cut stops reading in its direction, so buffers
+  fill up as they would in front of a black hole. After a short cut the stream resumes. After
+  a long cut both sides are reset, as if they had timed out.
+* A connection made during a cut is accepted, but not forwarded until the cut heals.
+* A close or reset during a cut is delivered when the cut heals.
 
-* It never drops a byte of a stream. A cut stops the reading of what goes in its direction, so that
-  buffers fill up as before a black hole; a short one then goes on where it stopped, a long one ends
-  in a reset of both sides, as if time limits had run out.
-* A connection that is made during a cut is held, unanswered, until the heal.
-* An end or a reset does not cross a cut either; it is delivered at the heal.
-
-What it cannot do: lose, repeat, reorder or damage packets; and a sender sees success until the
-(small) buffers are full, where a real cut would leave its bytes unconfirmed.
+Limitations: proxies cannot drop, duplicate, reorder or corrupt packets. TCP also acknowledges a
+sender's bytes until the small buffers are full, which a real partition would not.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from jepsen_tests.hosts.shell import HarnessError
 T = TypeVar("T")
 
 LOOPBACK = "127.0.0.1"
-# Below the range from which systems take ports for outgoing connections.
+# Below the ephemeral port range.
 _PORTS = (20_000, 30_000)
 _BUFFER_BYTES = 16 * 1024
 _SEGMENT_BYTES = 2 * 1024
@@ -44,15 +42,15 @@ _STEP_S = 10.0
 
 
 class _Side(asyncio.Protocol):
-    """One of the two connections of a proxied one."""
+    """One of the two sockets of a proxied connection."""
 
     def __init__(self, link: _Link, direction: Pair) -> None:
         self.link = link
-        self.direction = direction  # of what is read here
+        self.direction = direction  # of the data read from this socket
         self.transport: asyncio.Transport | None = None
         self.other: _Side | None = None
         self.ended = False
-        self.full = False  # the other side takes nothing right now
+        self.full = False  # the other side's write buffer is full
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport  # type: ignore[assignment]
@@ -83,7 +81,7 @@ class _Side(asyncio.Protocol):
         self.link.ended(self)
 
     def settle(self) -> None:
-        """Reads if nothing speaks against it."""
+        """Pause reading if the other side is full, unconnected or cut off; otherwise resume."""
         if self.transport is None or self.transport.is_closing():
             return
         if self.full or self.other is None or self.link.is_cut(self.direction):
@@ -92,7 +90,7 @@ class _Side(asyncio.Protocol):
             self.transport.resume_reading()
 
     def waiting_bytes(self) -> int:
-        """Returns how much has arrived here and is not read."""
+        """Return the number of unread bytes in the socket's receive buffer."""
         sock = None if self.transport is None else self.transport.get_extra_info("socket")
         if sock is None or sock.fileno() < 0:
             return 0
@@ -103,7 +101,7 @@ class _Side(asyncio.Protocol):
         return int(struct.unpack("i", answer)[0])
 
     def abort(self) -> None:
-        """Resets the connection."""
+        """Reset the connection."""
         if self.transport is not None and not self.ended:
             sock = self.transport.get_extra_info("socket")
             if sock is not None and sock.fileno() >= 0:
@@ -112,7 +110,7 @@ class _Side(asyncio.Protocol):
 
 
 class _Link:
-    """One listener: what the first host of a pair dials to reach a port of the second."""
+    """A listener through which the first host of a pair reaches one port of the second."""
 
     def __init__(self, proxies: _Proxies, pair: Pair, target: tuple[str, int]) -> None:
         self.pair = pair
@@ -127,8 +125,9 @@ class _Link:
         factory = partial(_Side, self, self.pair)
         self.server = await loop.create_server(factory, LOOPBACK, 0)
         for listener in self.server.sockets:
-            # The loopback's segments are larger than the buffer of `_Side`: a sender with much to
-            # send would wait for a window that never opens so far, and send by probes only.
+            # Loopback segments are larger than the buffer of `_Side`. Without this limit, a busy
+            # sender would wait for a window that never opens far enough, and progress only by
+            # window probes.
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT_BYTES)
         return int(self.server.sockets[0].getsockname()[1])
 
@@ -136,13 +135,13 @@ class _Link:
         return direction in self._proxies.cuts
 
     def is_blocked(self) -> bool:
-        """Whether no connection can be made: that takes both directions."""
+        """Return whether new connections are blocked; a handshake needs both directions."""
         back = (self.pair[1], self.pair[0])
         return self.is_cut(self.pair) or self.is_cut(back)
 
     def made(self, side: _Side) -> None:
         if side.direction != self.pair:
-            return  # ours to the target
+            return  # the proxy's own connection to the target
         self._near.add(side)
         side.settle()
         if self.is_blocked():
@@ -160,7 +159,7 @@ class _Link:
         try:
             await asyncio.get_running_loop().create_connection(lambda: far, *self._target)
         except OSError:
-            near.abort()  # nobody listens there: a definite refusal
+            near.abort()  # the target is not listening: a definite failure
             return
         if near.ended:
             far.abort()
@@ -174,14 +173,14 @@ class _Link:
         other = side.other
         if other is None or other.ended:
             return
-        # What one side does crosses in the direction of what it sends.
+        # A close travels in the same direction as that side's data.
         if self.is_cut(side.direction):
             self._proxies.late_ends.append(other)
         elif other.transport is not None:
             other.transport.close()
 
     def cuts_changed(self, long_cut: frozenset[Pair]) -> None:
-        """Goes on with what is healed."""
+        """Apply the new cuts, resume healed connections and reset those cut for too long."""
         for near in list(self._near):
             far = near.other
             if far is None:
@@ -213,7 +212,7 @@ class _Link:
 
 
 class _Proxies:
-    """What lives on the loop of the proxies' thread."""
+    """State of all proxies. Use only on the proxy thread's event loop."""
 
     def __init__(self) -> None:
         self.cuts: frozenset[Pair] = frozenset()
@@ -257,17 +256,12 @@ class _Proxies:
 
 
 class ProxyNetwork:
-    """Parties on the loopback, every directed pair of them behind proxies of its own."""
+    """A loopback network with separate proxies for each directed pair of hosts."""
 
     kind = "proxy"
 
     def __init__(self, hosts: Sequence[str], clean_up: CleanUp) -> None:
-        """Starts the thread of the proxies.
-
-        Args:
-            hosts: Names; the control host is added and needs no proxy.
-            clean_up: Ends the thread.
-        """
+        """Start the proxy thread. The control host is added to `hosts` and bypasses proxies."""
         self.hosts = [*hosts, CONTROL]
         self._proxies = _Proxies()
         self._loop = asyncio.new_event_loop()
@@ -276,42 +270,38 @@ class ProxyNetwork:
         clean_up.add("proxies", self._close)
 
     def address(self, host: str) -> str:
-        """Returns the loopback address: parties differ by ports."""
+        """Return the loopback address; hosts differ only by port."""
         return LOOPBACK
 
     def command_prefix(self, host: str) -> tuple[str, ...]:
-        """Returns nothing: commands run right here."""
+        """Return an empty prefix: commands run locally."""
         return ()
 
     def open(self, pair: Pair, port: int) -> str:
-        """Makes a proxy from the first host of a pair to a port of the second.
-
-        Returns:
-            What the first host shall dial.
-        """
+        """Start a proxy from `pair[0]` to a port of `pair[1]` and return its address."""
         return f"{LOOPBACK}:{self._do(self._proxies.add(pair, (LOOPBACK, port)))}"
 
     def cut(self, pairs: Iterable[Pair]) -> None:
-        """Holds back what goes from the first to the second host of each pair."""
+        """Block traffic for each (source, destination) pair, replacing earlier cuts."""
         self._do(self._proxies.cut(frozenset(pairs)))
 
     def dropped(self) -> int:
-        """Returns how many bytes and new connections cuts have kept back so far."""
+        """Return the number of bytes plus new connections that cuts have blocked."""
         return self._do(self._proxies.dropped())
 
     def call(self, function: Callable[[], T]) -> T:
-        """Calls a function right here: the harness dials real addresses."""
+        """Call a function directly; the harness connects to real addresses."""
         return function()
 
     def reset(self) -> None:
-        """Ends every cut."""
+        """Heal all cuts."""
         self.cut(())
 
     def _do(self, work: Coroutine[Any, Any, T]) -> T:
         try:
             return asyncio.run_coroutine_threadsafe(work, self._loop).result(_STEP_S)
         except (OSError, TimeoutError) as error:
-            raise HarnessError(f"the proxies: {error!r}") from error
+            raise HarnessError(f"proxy operation failed: {error!r}") from error
 
     def _close(self) -> None:
         self._do(self._proxies.close())
@@ -321,10 +311,10 @@ class ProxyNetwork:
 
 
 def free_ports(count: int, chance: random.Random) -> list[int]:
-    """Returns ports that nobody listens on, outside the range of outgoing connections.
+    """Return `count` unused ports below the ephemeral range.
 
     Raises:
-        HarnessError: There are not enough.
+        HarnessError: There are not enough free ports.
     """
     found: list[int] = []
     for port in chance.sample(range(*_PORTS), 20 * count):
@@ -336,4 +326,4 @@ def free_ports(count: int, chance: random.Random) -> list[int]:
         found.append(port)
         if len(found) == count:
             return found
-    raise HarnessError(f"no {count} free ports in {_PORTS[0]}..{_PORTS[1]}")
+    raise HarnessError(f"cannot find {count} free ports in {_PORTS[0]}..{_PORTS[1]}")

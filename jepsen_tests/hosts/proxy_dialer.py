@@ -1,7 +1,7 @@
-"""Makes a process dial other addresses than it believes: its proxies. For processes of the harness.
+"""Redirection of a test process's outgoing connections to its proxies.
 
-Every party knows every other one by the real address, so that routes, message ids and identities
-mean the same to all; only where a connection goes to differs from party to party.
+All processes know each other by their real addresses, so routes, message ids and identities agree
+everywhere. Only the destination of the TCP connection differs per host.
 """
 
 from __future__ import annotations
@@ -13,10 +13,9 @@ from typing import Any
 
 
 def redirect_dialing(addresses: Mapping[str, str]) -> None:
-    """From now on, connections of this process to `host:port` go to what is said for it.
+    """Patch the event loops of this process to redirect outgoing connections.
 
-    Args:
-        addresses: From `host:port` to `host:port`; others are dialled as they are.
+    `addresses` maps `host:port` to `host:port`. Other addresses are not redirected.
     """
     if not addresses:
         return

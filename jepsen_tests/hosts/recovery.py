@@ -1,4 +1,4 @@
-"""Whether a cluster has recovered from its faults. Pure."""
+"""Detection of a cluster's recovery from faults. No I/O."""
 
 from __future__ import annotations
 
@@ -6,17 +6,18 @@ from cli.cluster.status import ClusterStatus, GroupStatus
 
 
 class Recovery:
-    """Follows the looks at a cluster until all its processes answer and have caught up.
+    """Tracker that decides from status polls whether all processes are up and caught up.
 
-    Caught up means: a replica has applied what its leader had committed at the first look that
-    found the whole group. Some clients go on writing, and then a follower never has everything.
+    A replica has caught up when it has applied the leader's commit index from the first poll in
+    which its whole broker group responded. The target is fixed because some clients keep writing,
+    so followers always lag a little.
     """
 
     def __init__(self) -> None:
         self._wanted: dict[str, int] = {}
 
     def is_done(self, status: ClusterStatus) -> bool:
-        """Takes one more look."""
+        """Process one status poll and return whether the cluster has recovered."""
         groups = [self._has_caught_up(group) for group in status.groups]
         return bool(groups) and all(groups) and all(each.alive for each in status.nameservers)
 

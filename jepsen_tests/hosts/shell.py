@@ -1,4 +1,4 @@
-"""Runs the machine's own tools (`ip`, `nft`, `mount`, ...) and reports what they say."""
+"""Wrappers for running system tools such as `ip`, `nft` and `mount`."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from collections.abc import Sequence
 
 from dledger.errors import DLedgerError
 
-# Administrators' folders are often missing from the path of a service account.
+# The sbin directories are often missing from a service account's PATH.
 _TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class HarnessError(DLedgerError):
-    """The harness itself cannot go on: a tool failed, a host did not come up."""
+    """A failure of the harness itself, such as a failed tool or a host that did not start."""
 
     definite = True
 
 
 def run_tool(arguments: Sequence[str], *, stdin: str = "", timeout_s: float = 20.0) -> str:
-    """Runs a tool to its end; returns its standard output.
+    """Run a tool and return its standard output.
 
     Raises:
-        HarnessError: It is missing, failed, or took too long; the text says which and why.
+        HarnessError: The tool is missing, failed or timed out.
     """
     shown = " ".join(arguments)
     try:
@@ -46,7 +46,7 @@ def run_tool(arguments: Sequence[str], *, stdin: str = "", timeout_s: float = 20
 
 
 def try_tool(arguments: Sequence[str], *, stdin: str = "", timeout_s: float = 20.0) -> str | None:
-    """Runs a tool; returns why it failed, `None` if it did not."""
+    """Run a tool and return its error message, or None on success."""
     try:
         run_tool(arguments, stdin=stdin, timeout_s=timeout_s)
     except HarnessError as error:
@@ -55,7 +55,7 @@ def try_tool(arguments: Sequence[str], *, stdin: str = "", timeout_s: float = 20
 
 
 def tool_environment() -> dict[str, str]:
-    """Returns this process's environment with the administrators' tools on the path."""
+    """Return this process's environment with the sbin directories on PATH and the C locale."""
     environment = dict(os.environ)
     environment["PATH"] = f"{environment.get('PATH', '')}:{_TOOL_PATH}"
     environment["LC_ALL"] = "C"

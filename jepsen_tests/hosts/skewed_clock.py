@@ -1,4 +1,4 @@
-"""Wall time that the harness moves: an offset in a small file that every reader maps."""
+"""A wall clock that the harness can offset through a memory-mapped file."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ _OFFSET = struct.Struct("=q")
 
 
 class SkewedClock(SystemClock):
-    """The machine's clocks, but wall time is off by what the file says. Satisfies `Clock`.
+    """A system clock whose wall time is offset by the value in a file.
 
-    The monotonic clock is left alone, as no step of the wall clock ever moves it.
+    The monotonic clock is unaffected, as it is by real wall clock steps.
     """
 
     def __init__(self, path: Path) -> None:
-        """Maps the file; makes it if it is not there."""
+        """Map the offset file, creating it if necessary."""
         if not path.exists():
             set_offset_ms(path, 0)
         with path.open("rb") as file:
             self._map = mmap.mmap(file.fileno(), _OFFSET.size, prot=mmap.PROT_READ)
 
     def wall_ms(self) -> int:
-        """Returns milliseconds since the epoch, moved."""
+        """Return the skewed time in milliseconds since the epoch."""
         return super().wall_ms() + int(_OFFSET.unpack_from(self._map)[0])
 
 
 def set_offset_ms(path: Path, offset_ms: int) -> None:
-    """Moves the clocks of all processes that mapped this file."""
+    """Set the clock offset of all processes that have mapped `path`."""
     if path.exists() and path.stat().st_size == _OFFSET.size:
         with path.open("r+b") as file:
             file.write(_OFFSET.pack(offset_ms))

@@ -1,8 +1,8 @@
-"""Where replicas keep their data: plain folders, or one disk image each that can lose power.
+"""Replica storage: plain directories, or disk images that can simulate power loss.
 
-An image is an ext4 file system in a sparse file on a tmpfs, mounted through a loop device. Copying
-the file while its writer is stopped is exactly what a disk holds when the power goes: all that was
-synced, and nothing of what was not.
+An image is an ext4 file system in a sparse file on a tmpfs, mounted through a loop device. A copy
+of the file, taken while its writer is stopped, equals the disk after a power loss: it contains the
+synced data and none of the unsynced data.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from jepsen_tests.hosts.shell import HarnessError, run_tool, try_tool
 
 IMAGE_BYTES = 768 * 1024 * 1024
 _BALLAST = "ballast"
-_BUSY_S = 2.0  # for what a killed process still holds
+_BUSY_S = 2.0  # time for a killed process to release its files
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
@@ -30,16 +30,16 @@ class Volumes(Protocol):
     kind: str
 
     def directory(self, replica: str) -> Path:
-        """Returns the folder of a replica's data."""
+        """Return a replica's data directory."""
         ...
 
     def command_prefix(self, replica: str) -> tuple[str, ...]:
-        """Returns what stands before the replica's command."""
+        """Return the prefix for a replica's command."""
         ...
 
 
 class FolderVolumes:
-    """Plain folders beside the configuration."""
+    """Plain data directories next to the configuration."""
 
     kind = "folder"
 
@@ -47,24 +47,24 @@ class FolderVolumes:
         self._directory = directory
 
     def directory(self, replica: str) -> Path:
-        """Returns the folder of a replica's data."""
+        """Return a replica's data directory."""
         return self._directory / replica
 
     def command_prefix(self, replica: str) -> tuple[str, ...]:
-        """Returns nothing: the process runs as it is."""
+        """Return an empty prefix."""
         return ()
 
 
 class ImageVolumes:
-    """An ext4 image for each replica, and a boot id of each machine's own."""
+    """One ext4 image and one boot id per replica."""
 
     kind = "image"
 
     def __init__(self, directory: Path, replicas: list[str], clean_up: CleanUp) -> None:
-        """Makes, formats and mounts the images. Needs root.
+        """Create, format and mount the images. Requires root.
 
         Raises:
-            HarnessError: A step failed.
+            HarnessError: A system command failed.
         """
         self._ram = directory
         directory.mkdir(parents=True, exist_ok=True)
@@ -81,17 +81,17 @@ class ImageVolumes:
             clean_up.add(f"image of {replica}", partial(self._unmount, replica))
 
     def mount_point(self, replica: str) -> Path:
-        """Returns where a replica's image is mounted."""
+        """Return the mount point of a replica's image."""
         return self._ram / replica
 
     def directory(self, replica: str) -> Path:
-        """Returns the folder of a replica's data."""
+        """Return a replica's data directory."""
         return self.mount_point(replica) / "data"
 
     def command_prefix(self, replica: str) -> tuple[str, ...]:
-        """Runs the process on a machine of its own, as far as the boot id goes.
+        """Return a prefix that gives the replica its own boot id in a mount namespace.
 
-        Mounts of the outside are taken over (slave propagation), so that none stays busy in there.
+        Slave propagation forwards unmounts into the namespace, so it does not keep images busy.
         """
         script = f'mount --bind "$0" {_BOOT_ID} && exec "$@"'
         boot = str(self._boot_file(replica))
@@ -100,10 +100,10 @@ class ImageVolumes:
     # --- power ------------------------------------------------------------------------------------
 
     def write_canaries(self, replica: str) -> tuple[Path, Path]:
-        """Writes a synced and an unsynced file; returns their paths. For the proof of a power loss.
+        """Write a synced and an unsynced file, to prove a power loss, and return their paths.
 
-        The file system must not be busy: it is the unsynced file's data and name that are to be
-        lost, so nothing may sync in between.
+        The file system must be idle: any later sync could persist the unsynced file's name and
+        data.
         """
         mark = uuid.uuid4().hex[:8]
         synced = self.mount_point(replica) / f"canary-{mark}-synced"
@@ -119,14 +119,14 @@ class ImageVolumes:
         return synced, unsynced
 
     def snapshot(self, replica: str) -> None:
-        """Copies what the disk holds now. The replica's process must be stopped (SIGSTOP)."""
+        """Copy the current disk image. The replica must be stopped with SIGSTOP."""
         crash = self._image(replica).with_suffix(".crash")
         run_tool(["cp", "--sparse=always", str(self._image(replica)), str(crash)])
 
     def lose_power(self, replica: str) -> None:
-        """Puts the copy in the disk's place and gives the machine a new boot id.
+        """Replace the disk with the copy from `snapshot` and assign a new boot id.
 
-        The replica's process must have ended.
+        The replica's process must have exited.
         """
         image = self._image(replica)
         self._unmount(replica)
@@ -137,7 +137,7 @@ class ImageVolumes:
     # --- space ------------------------------------------------------------------------------------
 
     def fill(self, replica: str, leave_bytes: int = 0) -> int:
-        """Takes all free space but this much; returns how many bytes are free then."""
+        """Fill the disk except for `leave_bytes` and return the remaining free bytes."""
         facts = os.statvfs(self.mount_point(replica))
         size = facts.f_bavail * facts.f_frsize - leave_bytes
         if size > 0:
@@ -146,15 +146,15 @@ class ImageVolumes:
         return self.free_bytes(replica)
 
     def free_bytes(self, replica: str) -> int:
-        """Returns the free space of a replica's disk."""
+        """Return the free space on a replica's disk."""
         facts = os.statvfs(self.mount_point(replica))
         return facts.f_bavail * facts.f_frsize
 
     def drain(self, replica: str) -> None:
-        """Gives the space back."""
+        """Release the space taken by `fill`."""
         (self.mount_point(replica) / _BALLAST).unlink(missing_ok=True)
 
-    # --- inside -----------------------------------------------------------------------------------
+    # --- internals ---
 
     def _image(self, replica: str) -> Path:
         return self._ram / f"{replica}.img"
@@ -167,7 +167,7 @@ class ImageVolumes:
 
     def _mount(self, replica: str) -> None:
         image, point = str(self._image(replica)), str(self.mount_point(replica))
-        # A long commit interval: what the program did not sync must not be synced by the way.
+        # Use a long journal commit interval, so that unsynced data stays unsynced.
         run_tool(["mount", "-o", "loop,commit=120", image, point])
 
     def _unmount(self, replica: str) -> None:
@@ -177,10 +177,10 @@ class ImageVolumes:
 
 
 def unmount(point: Path) -> None:
-    """Unmounts; something busy there gets a moment to end, then loses it without a goodbye.
+    """Unmount a file system, falling back to a lazy unmount if it stays busy.
 
     Raises:
-        HarnessError: It is still mounted.
+        HarnessError: The lazy unmount failed too.
     """
     deadline = time.monotonic() + _BUSY_S
     while (reason := try_tool(["umount", str(point)])) is not None:
@@ -192,5 +192,5 @@ def unmount(point: Path) -> None:
 
 
 def remove_tree(path: Path) -> None:
-    """Removes a folder that may not be there."""
+    """Remove a directory tree, ignoring errors."""
     shutil.rmtree(path, ignore_errors=True)

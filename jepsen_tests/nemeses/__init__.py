@@ -1,1 +1,1 @@
-"""Faults on running clusters, each with a proof that it bit."""
+"""Nemeses: fault injectors for running clusters, each proving that its fault took effect."""

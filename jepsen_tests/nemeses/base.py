@@ -1,4 +1,4 @@
-"""What every nemesis is made of: the bench it works on, whom it aims at, and its proof."""
+"""The nemesis base class, its context, target selection and fault records."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from jepsen_tests.hosts.volumes import ImageVolumes
 from jepsen_tests.nemeses.leader_monitor import Monitor
 
 LEADER, FOLLOWER, MINORITY, MAJORITY, ALL = "leader", "follower", "minority", "majority", "all"
-CLIENT = "client"  # the process on a client's host; only some nemeses can aim there
+CLIENT = "client"  # a client process; only some nemeses support this target
 TARGETS = (LEADER, FOLLOWER, MINORITY, MAJORITY, ALL, CLIENT)
 
 
 class CutTable:
-    """The union of the cuts of several nemeses at work."""
+    """The union of the network cuts of concurrent nemeses."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
@@ -30,19 +30,19 @@ class CutTable:
         self._ids = itertools.count(1)
 
     def add(self, pairs: Iterable[Pair]) -> int:
-        """Adds cuts; returns a token to remove them by."""
+        """Add cuts and return a token for `remove`."""
         token = next(self._ids)
         self._cuts[token] = frozenset(pairs)
         self._apply()
         return token
 
     def remove(self, token: int) -> None:
-        """Heals what was cut under a token and by nobody else."""
+        """Heal the cuts added under `token`, except those that another token also covers."""
         self._cuts.pop(token, None)
         self._apply()
 
     def clear(self) -> None:
-        """Heals everything."""
+        """Heal all cuts."""
         self._cuts.clear()
         self._apply()
 
@@ -52,13 +52,13 @@ class CutTable:
 
 @dataclass
 class Bench:
-    """What nemeses act on.
+    """The cluster, network and clients that nemeses act on.
 
     Attributes:
-        run_id: What everything that this run makes carries in its name.
-        client_hosts: Where the workers run.
-        worker_pids: Returns the pids of the workers that run, by host.
-        target: Aim of every injection, or empty for a choice by chance among those that fit.
+        run_id: Included in the name of every resource that this run creates.
+        client_hosts: The hosts on which the workers run.
+        worker_pids: Returns the pids of the running workers, by host.
+        target: The target of every injection, or "" to let each nemesis choose at random.
     """
 
     cluster: ClusterUnderTest
@@ -76,26 +76,26 @@ class Bench:
         self.cuts = CutTable(self.network)
 
     def group(self) -> str:
-        """Returns a group by chance."""
+        """Return a random broker group."""
         return self.chance.choice(self.cluster.plan.group_names())
 
     def members(self, group: str) -> list[str]:
-        """Returns a group's replicas."""
+        """Return a broker group's replicas."""
         return self.cluster.plan.replica_ids(group)
 
     def leader(self, group: str) -> str:
-        """Returns a group's leader.
+        """Return a broker group's leader.
 
         Raises:
-            HarnessError: It has none right now.
+            HarnessError: The group has no leader.
         """
         leader = self.cluster.leader(group)
         if leader is None:
-            raise HarnessError(f"{group} has no leader to aim at")
+            raise HarnessError(f"cannot choose a target: {group} has no leader")
         return leader
 
     def pick(self, group: str, target: str) -> list[str]:
-        """Returns the replicas that a target means, the leader first if it is among them."""
+        """Return the replicas for a target; for `majority` and `all`, the leader comes first."""
         members = self.members(group)
         leader = self.leader(group)
         others = [member for member in members if member != leader]
@@ -115,19 +115,19 @@ class Bench:
             case "all":
                 return [leader, *others]
         if target == CLIENT:
-            raise HarnessError("this fault cannot be aimed at a client")
-        raise HarnessError(f"no such target: {target}; there are {', '.join(TARGETS)}")
+            raise HarnessError("this nemesis cannot target a client")
+        raise HarnessError(f"unknown target {target}: expected one of {', '.join(TARGETS)}")
 
     @property
     def namespaces(self) -> NamespaceNetwork:
-        """The network, where a nemesis needs more than cuts."""
+        """The namespace network, for nemeses that need more than cuts."""
         if not isinstance(self.network, NamespaceNetwork):
             raise HarnessError("needs network namespaces")
         return self.network
 
     @property
     def images(self) -> ImageVolumes:
-        """The disks, where a nemesis needs images."""
+        """The disk images, for nemeses that require them."""
         if not isinstance(self.cluster.volumes, ImageVolumes):
             raise HarnessError("needs disk images")
         return self.cluster.volumes
@@ -135,18 +135,18 @@ class Bench:
 
 @dataclass
 class Injection:
-    """One fault under way; `end` it, then look at `proof` and `bit`."""
+    """One injected fault. `proof` and `took_effect` are final after `Nemesis.end`."""
 
     variant: str
     targets: list[str]
     group: str = ""
     details: dict[str, Any] = field(default_factory=dict)
     proof: dict[str, Any] = field(default_factory=dict)
-    bit: bool | None = None
+    took_effect: bool | None = None
 
 
 class Nemesis(ABC):
-    """One fault family. `begin`, wait, `end`; one injection at a time."""
+    """A family of faults. Call `begin`, wait, then call `end`; one injection at a time."""
 
     name: ClassVar[str]
     title: ClassVar[str]
@@ -154,32 +154,32 @@ class Nemesis(ABC):
     needs_images: ClassVar[bool] = False
     needs_clock: ClassVar[bool] = False
     hold_s: ClassVar[tuple[float, float]] = (2.5, 4.5)
-    settings: ClassVar[Mapping[str, Mapping[str, Any]]] = {}  # what each `broker.toml` must say
+    settings: ClassVar[Mapping[str, Mapping[str, Any]]] = {}  # required in each `broker.toml`
 
     def unavailable(self, capabilities: Capabilities) -> str:
-        """Returns why this cannot be done here; empty if it can."""
+        """Return why this nemesis cannot run on this machine, or "" if it can."""
         return ""
 
     def choose_target(self, bench: Bench) -> str:
-        """Returns the aim of the next injection."""
+        """Return the target of the next injection."""
         if bench.target:
             return bench.target
         return bench.chance.choice(self.targets)
 
     @abstractmethod
     def begin(self, bench: Bench) -> Injection:
-        """Does it.
+        """Inject the fault.
 
         Raises:
-            HarnessError: It could not be done; nothing is left behind.
+            HarnessError: The injection failed and was rolled back.
         """
 
     @abstractmethod
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Undoes it, and sets `proof` and `bit`."""
+        """Heal the fault and set `injection.proof` and `injection.took_effect`."""
 
 
 def wire_proof(injection: Injection, before: int, after: int) -> None:
-    """Proves a cut by packets that it dropped."""
+    """Record the number of dropped packets as proof that a partition took effect."""
     injection.proof["packetsDropped"] = after - before
-    injection.bit = after > before
+    injection.took_effect = after > before

@@ -1,4 +1,4 @@
-"""F8: wall clocks that jump or flicker. Proof: what the broker says the time is."""
+"""Clock nemesis (F8): wall clock jumps and strobes."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from jepsen_tests.nemeses.base import ALL, FOLLOWER, LEADER, Bench, Injection, N
 _JUMP_MAX_S = 300.0
 _JUMP_MIN_S = 1.0
 _STROBE_S = (0.02, 0.25)
-_TOLERANCE_MS = 400  # for the way of the answer on a busy machine; less than half a jump
+_TOLERANCE_MS = 400  # response time on a busy machine; less than half the smallest jump
 _LOOKS_MAX = 40
 
 
 class Strobe:
-    """A thread that moves clocks there and back, until it is stopped."""
+    """A thread that toggles wall clocks between the true time and an offset."""
 
     def __init__(self, paths: Sequence[Path], jump_ms: int, period_s: float) -> None:
         self._paths = paths
@@ -30,7 +30,7 @@ class Strobe:
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends it; the clocks stay where they are."""
+        """Stop the thread, leaving the clocks at their current offset."""
         self._stopping.set()
         self._thread.join(5.0)
 
@@ -43,10 +43,10 @@ class Strobe:
 
 
 class ClockNemesis(Nemesis):
-    """F8: jumps of 1 s to 300 s in both directions, spread evenly over magnitudes; or a strobe.
+    """Wall clock faults (F8), alternating between a jump and a strobe.
 
-    They take turns. Proof of a jump: the target says that its clock is that far off. Of a strobe:
-    it says so once, and another time that its clock is right.
+    Offsets are log-uniform from 1 s to 300 s, in either direction. Proof of a jump: the target
+    reports the offset. Proof of a strobe: the target reports both the offset and the true time.
     """
 
     name = "F8"
@@ -58,7 +58,7 @@ class ClockNemesis(Nemesis):
         self._turn = 0
 
     def begin(self, bench: Bench) -> Injection:
-        """Moves the clocks of the target."""
+        """Jump or strobe the target's wall clocks."""
         group, target = bench.group(), self.choose_target(bench)
         chosen = bench.pick(group, target)
         chance = bench.chance
@@ -81,11 +81,11 @@ class ClockNemesis(Nemesis):
             wanted = (0, jump_ms)
             seen = {replica: _watch(bench, replica, wanted) for replica in chosen}
         injection.proof["seenMs"] = seen
-        injection.bit = all(_shows(offsets, wanted) for offsets in seen.values())
+        injection.took_effect = all(_shows(offsets, wanted) for offsets in seen.values())
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Sets the clocks right."""
+        """Reset the clocks."""
         strobe = injection.details.pop("strobe", None)
         if strobe is not None:
             strobe.stop()
@@ -94,13 +94,13 @@ class ClockNemesis(Nemesis):
 
 
 def _watch(bench: Bench, replica: str, wanted: Sequence[int]) -> list[int | None]:
-    """Looks at a flickering clock until it has been seen in all places; returns what was seen."""
+    """Sample a strobing clock until all `wanted` offsets were seen, and return the samples."""
     seen: list[int | None] = []
     for look in range(_LOOKS_MAX):
         seen.append(bench.cluster.wall_offset_ms(replica))
         if _shows(seen, wanted):
             break
-        time.sleep(0.01 + 0.003 * (look % 7))  # never in step with the strobe
+        time.sleep(0.01 + 0.003 * (look % 7))  # vary the interval to avoid aliasing
     return seen
 
 

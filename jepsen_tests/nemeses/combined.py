@@ -1,4 +1,4 @@
-"""F14: two faults at once, and a dance that makes one majority give way to another."""
+"""Combined nemesis (F14): overlapping faults and shifting majorities."""
 
 from __future__ import annotations
 
@@ -17,17 +17,19 @@ _PILE_UP_S = 1.0
 
 
 class MixNemesis(Nemesis):
-    """F14: a second fault while a first one holds; every third time the dance.
+    """Two overlapping faults (F14); every third injection is a majority shift instead.
 
-    The dance: the leader is cut off from its peers while clients still reach it, so that writes
-    pile up in a log that nobody confirms; a new leader takes writes with one other replica; that
-    new leader loses power (where disks allow, else it is killed), and the old one is let back: now
-    the old leader and the remaining replica are a majority, and only the latter knows what was
-    acknowledged.
+    A majority shift has three steps:
+
+    1. The leader is partitioned from its peers but not from clients, so uncommitted writes
+       accumulate in its log.
+    2. A new leader commits writes together with the third replica.
+    3. The new leader loses power and the partition heals. The old leader and the third replica
+       now form the majority, and only the third replica has the acknowledged writes.
     """
 
     name = "F14"
-    title = "two faults at once; the dance of majorities"
+    title = "two faults at once; shifting majorities"
     targets = (LEADER,)
     needs_images = True
     hold_s = (3.0, 5.0)
@@ -36,11 +38,11 @@ class MixNemesis(Nemesis):
         self._turn = 0
 
     def unavailable(self, capabilities: Capabilities) -> str:
-        """Needs disks of our own."""
+        """Return why disk images are unavailable, or ""."""
         return capabilities.loop
 
     def begin(self, bench: Bench) -> Injection:
-        """Begins a mix or the dance."""
+        """Inject two random faults or start a majority shift."""
         self._turn += 1
         if self._turn % 3 == 1:
             return self._begin_dance(bench)
@@ -58,7 +60,7 @@ class MixNemesis(Nemesis):
         try:
             parts.append((second, second.begin(bench)))
         except DLedgerError:
-            # No leader to aim at, say: the first one alone will have to do.
+            # For example, the first fault left no leader to target. Continue with one fault.
             parts[0][1].details["alone"] = True
         return Injection(
             " + ".join(f"{n.name} {i.variant}" for n, i in parts),
@@ -68,26 +70,26 @@ class MixNemesis(Nemesis):
         )
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Ends all parts, the newest first."""
+        """Heal the faults in reverse order, or complete the majority shift."""
         if "dance" in injection.details:
             self._end_dance(bench, injection)
             return
         parts = injection.details.pop("parts")
         for nemesis, part in reversed(parts):
             nemesis.end(bench, part)
-            injection.proof[nemesis.name] = {"bit": part.bit, **part.proof}
+            injection.proof[nemesis.name] = {"bit": part.took_effect, **part.proof}
         for replica in bench.cluster.replicas:
             bench.cluster.start(replica)
-        injection.bit = all(part.bit for _, part in parts)
+        injection.took_effect = all(part.took_effect for _, part in parts)
 
-    # --- the dance --------------------------------------------------------------------------------
+    # --- majority shift ---
 
     def _begin_dance(self, bench: Bench) -> Injection:
         group = bench.group()
         old = bench.leader(group)
         seen = bench.monitor.current(group)
         peers = [member for member in bench.members(group) if member != old]
-        injection = Injection("dance of majorities", [old], group, {"dance": old})
+        injection = Injection("majority shift", [old], group, {"dance": old})
         injection.details["droppedBefore"] = bench.network.dropped()
         injection.details["token"] = bench.cuts.add(both_ways([old], peers))
         term = seen.term if seen is not None else 0
@@ -103,7 +105,7 @@ class MixNemesis(Nemesis):
         injection.proof = {"packetsDropped": dropped, "newLeader": new}
         if new is None:
             bench.cuts.remove(details.pop("token"))
-            injection.bit = False
+            injection.took_effect = False
             return
         injection.targets.append(new)
         power = PowerNemesis()
@@ -114,7 +116,7 @@ class MixNemesis(Nemesis):
         injection.proof["thenLed"] = third.id if third is not None else None
         injection.proof["oldLeader"] = old
         power.end(bench, loss)
-        injection.bit = dropped > 0 and loss.bit is True
+        injection.took_effect = dropped > 0 and loss.took_effect is True
 
 
 def _take_power(bench: Bench, power: PowerNemesis, replica: str, group: str) -> Injection:

@@ -1,4 +1,4 @@
-"""F9, F10, F11: disks that fill up, fail, lie, lose power or rot."""
+"""Disk nemeses: full or failing disks (F9), power loss (F10) and bit flips (F11)."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ _START_S = 20.0
 
 
 class Tracer:
-    """strace on a running process: its system calls fail or wait. Ends when told to."""
+    """An strace attached to a running process, which fails or delays its system calls."""
 
     def __init__(self, pid: int, calls: str, inject: str, log: Path) -> None:
-        """Attaches.
+        """Attach to the process.
 
         Raises:
-            HarnessError: It could not.
+            HarnessError: strace exited or did not attach within 5 s.
         """
         self.log = log
         options = ["-qq", "-f", "-e", f"trace={calls}", "-e", f"inject={calls}:{inject}"]
@@ -54,7 +54,7 @@ class Tracer:
             time.sleep(0.01)
 
     def detach(self) -> None:
-        """Ends it; the process goes on."""
+        """Stop strace; the traced process continues."""
         if self._child.poll() is None:
             self._child.send_signal(signal.SIGINT)
             try:
@@ -64,14 +64,14 @@ class Tracer:
                 self._child.wait(5.0)
 
     def injected(self) -> int:
-        """Returns how many calls were tampered with."""
+        """Return the number of system calls that were made to fail."""
         with contextlib.suppress(OSError):
             lines = self.log.read_text(errors="replace").splitlines()
             return sum("(INJECTED" in line for line in lines)
         return 0
 
     def delayed(self) -> int:
-        """Returns how many calls had to wait."""
+        """Return the number of system calls that were delayed."""
         with contextlib.suppress(OSError):
             return self.log.read_text(errors="replace").count("(DELAYED")
         return 0
@@ -86,7 +86,7 @@ def _is_traced(pid: int) -> bool:
 
 
 class DiskNemesis(Nemesis):
-    """F9: a full disk, a sync that fails (the replica must stop), slow syncs."""
+    """Disk faults (F9): a full disk, slow syncs, or a failed sync that must stop the replica."""
 
     name = "F9"
     title = "disk full, EIO, slow sync"
@@ -98,11 +98,11 @@ class DiskNemesis(Nemesis):
         self._turn = 0
 
     def unavailable(self, capabilities: Capabilities) -> str:
-        """Needs disks of our own and strace."""
+        """Return why disk images or strace are unavailable, or ""."""
         return capabilities.loop or capabilities.strace
 
     def begin(self, bench: Bench) -> Injection:
-        """Breaks the disk of one replica, in each way in turn."""
+        """Inject the next kind of disk fault on one replica."""
         group, target = bench.group(), self.choose_target(bench)
         replica = bench.pick(group, target)[0]
         shape = self._shapes[self._turn % len(self._shapes)]
@@ -113,7 +113,7 @@ class DiskNemesis(Nemesis):
             return injection
         pid = bench.cluster.pid(replica)
         if pid is None:
-            raise HarnessError(f"{replica} does not run")
+            raise HarnessError(f"{replica} is not running")
         delay = bench.chance.choice((50, 150, 500))
         inject = "error=EIO" if shape.startswith("EIO") else f"delay_enter={delay * 1000}"
         log = bench.cluster.directory / replica / "strace.log"
@@ -123,19 +123,19 @@ class DiskNemesis(Nemesis):
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Mends the disk, and starts the replica again if it stopped, as it should after EIO."""
+        """Heal the disk and restart the replica if it has exited, as it must after EIO."""
         shape, replica = injection.details.pop("shape"), injection.targets[0]
         if shape == "full":
             injection.proof["refusals"] = _log_count(bench, replica, ("disk", "space"))
             bench.images.drain(replica)
-            injection.bit = injection.proof["freeBytes"] < 4096
+            injection.took_effect = injection.proof["freeBytes"] < 4096
             if bench.cluster.pid(replica) is None:
                 injection.proof["stopped"] = bench.cluster.log_tail(replica)
         elif shape == "slow sync":
             tracer = injection.details.pop("tracer")
             tracer.detach()
             injection.proof["syncsDelayed"] = tracer.delayed()
-            injection.bit = tracer.delayed() > 0
+            injection.took_effect = tracer.delayed() > 0
         else:
             code = bench.cluster.wait_gone(replica, 5.0)
             tracer = injection.details.pop("tracer")
@@ -144,7 +144,7 @@ class DiskNemesis(Nemesis):
             injection.proof["exitCode"] = code
             if code is None:
                 injection.proof["still runs after a failed sync"] = True
-            injection.bit = tracer.injected() > 0 and code is not None
+            injection.took_effect = tracer.injected() > 0 and code is not None
         bench.cluster.start(replica)
 
 
@@ -156,10 +156,10 @@ def _log_count(bench: Bench, replica: str, words: tuple[str, ...]) -> int:
 
 
 class PowerNemesis(Nemesis):
-    """F10: the machine of the target loses power, and with it all that was not synced.
+    """Power loss (F10): the targets simultaneously lose all unsynced data.
 
-    All machines of a target lose it at the same instant. Proof: of two files written just before,
-    the synced one is there afterwards, the unsynced one is not.
+    Proof: of two files written just before, the synced file survives and the unsynced file does
+    not.
     """
 
     name = "F10"
@@ -169,20 +169,20 @@ class PowerNemesis(Nemesis):
     hold_s = (0.3, 2.0)
 
     def unavailable(self, capabilities: Capabilities) -> str:
-        """Needs disks of our own."""
+        """Return why disk images are unavailable, or ""."""
         return capabilities.loop
 
     def begin(self, bench: Bench) -> Injection:
-        """Takes the power."""
+        """Cut the power of the target."""
         group, target = bench.group(), self.choose_target(bench)
         chosen = bench.pick(group, target)
         return self.begin_on(bench, chosen, Injection(f"power loss of {target}", chosen, group))
 
     def begin_on(self, bench: Bench, chosen: list[str], injection: Injection) -> Injection:
-        """Takes the power of these replicas."""
+        """Cut the power of the `chosen` replicas."""
         images, cluster = bench.images, bench.cluster
         injection.targets = list(chosen)
-        # The synced canary first: its sync must not take the unsynced one of the same disk along.
+        # Each synced canary is written first, so that its sync cannot persist the unsynced canary.
         canaries = {replica: images.write_canaries(replica) for replica in chosen}
         stop_all(cluster, chosen)
         for replica in chosen:
@@ -197,23 +197,23 @@ class PowerNemesis(Nemesis):
             for r, (_, unsynced) in canaries.items()
         }
         injection.proof = {"syncedKept": kept, "unsyncedLost": lost}
-        injection.bit = all(kept.values()) and all(lost.values())
+        injection.took_effect = all(kept.values()) and all(lost.values())
         for pair in canaries.values():
             for path in pair:
                 path.unlink(missing_ok=True)
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Gives the power back."""
+        """Restart the replicas."""
         for replica in injection.targets:
             bench.cluster.start(replica)
 
 
 class RotNemesis(Nemesis):
-    """F11: a bit flips in the log of a follower that is down.
+    """Log corruption (F11): one bit flips in the log of a stopped follower.
 
-    The replica must notice and refuse to start, naming the place; then the bit is put right again
-    (as a rebuild from its peers would) and it must come back.
+    The replica must detect the corruption, report its position and refuse to start. The bit is then
+    restored, as a rebuild from its peers would do, and the replica must recover.
     """
 
     name = "F11"
@@ -222,7 +222,7 @@ class RotNemesis(Nemesis):
     hold_s = (1.0, 2.0)
 
     def begin(self, bench: Bench) -> Injection:
-        """Kills the follower, flips a bit in the middle of its newest segment, starts it."""
+        """Kill a follower, flip a bit inside its newest segment, and restart it."""
         group = bench.group()
         replica = bench.pick(group, FOLLOWER)[0]
         bench.cluster.kill(replica)
@@ -231,7 +231,7 @@ class RotNemesis(Nemesis):
         place = _flip_bit(bench, directory)
         if place is None:
             bench.cluster.start(replica)
-            raise HarnessError(f"{directory} holds nothing to flip a bit in")
+            raise HarnessError(f"cannot flip a bit: the log in {directory} is too short")
         path, position, mask = place
         injection.details["flip"] = (str(path), position, mask)
         injection.proof["flipped"] = f"{path.name} at {position}"
@@ -239,7 +239,7 @@ class RotNemesis(Nemesis):
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Puts the bit right."""
+        """Record whether the replica refused to start, then restore the bit and restart it."""
         replica = injection.targets[0]
         path, position, mask = injection.details.pop("flip")
         code = _wait_decided(bench, replica)
@@ -251,13 +251,13 @@ class RotNemesis(Nemesis):
             bench.cluster.kill(replica)
         _xor(Path(path), position, mask)
         bench.cluster.start(replica)
-        injection.bit = code == 1
+        injection.took_effect = code == 1
 
 
 def _wait_decided(bench: Bench, replica: str) -> int | None:
-    """Waits until a new process has ended or serves; returns its exit code, None if it serves.
+    """Wait until a starting replica exits or serves; return its exit code, or None.
 
-    On a busy machine the start of the program alone takes seconds.
+    On a busy machine, startup alone takes seconds.
     """
     deadline = time.monotonic() + _START_S
     while time.monotonic() < deadline:
@@ -270,7 +270,7 @@ def _wait_decided(bench: Bench, replica: str) -> int | None:
 
 
 def _flip_bit(bench: Bench, directory: Path) -> tuple[Path, int, int] | None:
-    """Flips a bit of written data well before the end, so that valid records follow it."""
+    """Flip a bit well before the end of the written data, so that valid records follow it."""
     segments = [path for path in sorted(directory.iterdir()) if path.name.isdigit()]
     if not segments:
         return None

@@ -1,4 +1,4 @@
-"""Watches who leads, all through a run: for the proof of faults and for the timeline."""
+"""Tracking of leader changes during a run, for fault proofs and the timeline."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _INTERVAL_S = 0.2
 
 @dataclass(frozen=True)
 class LeaderSeen:
-    """From this instant on, this replica led its group in this term."""
+    """The first observation of a broker group's leader in a term."""
 
     t: int
     group: str
@@ -26,10 +26,10 @@ class LeaderSeen:
 
 
 class Monitor:
-    """A thread that asks all replicas a few times a second."""
+    """A thread that polls all replicas several times per second."""
 
     def __init__(self, cluster: ClusterUnderTest, write: Callable[[Note], None]) -> None:
-        """Prepares; `write` is called on the thread with a note for each new leader."""
+        """Initialize; the monitor thread calls `write` with a `Note` for each new leader."""
         self._cluster = cluster
         self._write = write
         self._seen: list[LeaderSeen] = []
@@ -37,25 +37,25 @@ class Monitor:
         self._thread = threading.Thread(target=self._run, name="monitor", daemon=True)
 
     def start(self) -> None:
-        """Begins."""
+        """Start the thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends; returns when the thread has."""
+        """Stop the thread and wait for it."""
         self._stopping.set()
         self._thread.join(5.0)
 
     @property
     def leaders(self) -> list[LeaderSeen]:
-        """Every change of leader so far, in order; the first ones included."""
+        """All leaders observed so far, in order, including the initial leaders."""
         return list(self._seen)
 
     def current(self, group: str) -> LeaderSeen | None:
-        """Returns the last leader seen."""
+        """Return the most recently observed leader of a broker group."""
         return next((seen for seen in reversed(self._seen) if seen.group == group), None)
 
     def knows(self, status: ClusterStatus) -> bool:
-        """Returns whether the leaders of a status have all been seen and noted."""
+        """Return whether the monitor has recorded every leader in `status`."""
         for group in status.groups:
             seen = self.current(group.name)
             if group.leader is not None and (seen is None or seen.term < (group.term or 0)):
@@ -63,7 +63,7 @@ class Monitor:
         return True
 
     def changes_within(self, begin_ns: int, end_ns: int) -> list[LeaderSeen]:
-        """Returns the leaders that came to lead in an interval, the very first ones not."""
+        """Return the leaders first observed in an interval, excluding the initial leaders."""
         firsts = {id(next(s for s in self._seen if s.group == g)) for g in self._groups()}
         return [s for s in self._seen if begin_ns <= s.t <= end_ns and id(s) not in firsts]
 

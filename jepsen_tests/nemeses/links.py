@@ -1,4 +1,4 @@
-"""F6: links that are slow, narrow, lossy or confused. Proof: the packets that suffered."""
+"""Link nemesis (F6): packet loss, rate limits, delay, reordering and corruption."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ _LOSS_PERCENT = (5, 10, 20, 30)
 _RATES = ("256kbit", "1mbit", "3mbit")
 _LOSS, _RATE, _DELAY, _CONFUSION, _DAMAGE, _ALL = (
     "loss",
-    "narrow link",
+    "rate limit",
     "delay",
     "duplicates and reordering",
     "damage",
     "everything",
 )
-# What must have happened to at least one frame for the fault to have bitten.
+# The frame counters that must all increase for the fault to have taken effect.
 _EVIDENCE = {
     _DELAY: ("delayed",),
     _CONFUSION: ("duplicated", "overtook"),
@@ -27,14 +27,15 @@ _EVIDENCE = {
 
 
 class LinkNemesis(Nemesis):
-    """F6: what the target sends, and half of the time also what it is sent, suffers.
+    """Faulty links (F6) from the target and, half of the time, also to the target.
 
-    Each kind in turn: random loss, a narrow link, delay of 20-100 ms with jitter, duplicates and
-    reordering, flipped bits (which checksums turn into loss), and all of it together.
+    Cycles in random order through packet loss, a rate limit, a delay of 20-100 ms with jitter,
+    duplication with reordering, bit flips (which checksums turn into loss), and a combination.
+    Proof: the counters of affected packets.
     """
 
     name = "F6"
-    title = "loss, delay, narrow and confused links"
+    title = "packet loss, delay, rate limits, reordering"
     targets = (LEADER, LEADER, FOLLOWER, ALL)
     hold_s = (4.0, 7.0)
 
@@ -42,13 +43,13 @@ class LinkNemesis(Nemesis):
         self._kinds: list[str] = []
 
     def unavailable(self, capabilities: Capabilities) -> str:
-        """Needs a packet filter, `tbf` and raw packets."""
+        """Return why namespaces, `tbf` or raw sockets are unavailable, or ""."""
         if capabilities.backend is Backend.PROXY:
             return "needs namespaces"
         return capabilities.tbf or capabilities.packet
 
     def begin(self, bench: Bench) -> Injection:
-        """Degrades the links."""
+        """Apply the next kind of fault to the target's links."""
         group, target = bench.group(), self.choose_target(bench)
         chosen = bench.pick(group, target)
         network = bench.namespaces
@@ -81,21 +82,21 @@ class LinkNemesis(Nemesis):
         return self._kinds.pop()
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Mends the links."""
+        """Heal the links and record the packet counters."""
         network = bench.namespaces
         kind = injection.details.pop("kind")
         if kind == _LOSS:
             lost = network.lost() - injection.details.pop("lost")
             network.set_loss((), 0)
             injection.proof["packetsLost"] = lost
-            injection.bit = lost > 0
+            injection.took_effect = lost > 0
             return
         if kind in _EVIDENCE:
             counts = network.link_counts()
             counts.subtract(injection.details.pop("before"))
             network.set_links({}, "")
             injection.proof["frames"] = {name: n for name, n in counts.items() if n}
-            injection.bit = all(counts[name] > 0 for name in _EVIDENCE[kind])
+            injection.took_effect = all(counts[name] > 0 for name in _EVIDENCE[kind])
             return
         held = 0
         for replica in injection.targets:
@@ -103,7 +104,7 @@ class LinkNemesis(Nemesis):
             held += drops + overlimits
             network.set_rate(replica, "")
         injection.proof["packetsHeldBack"] = held
-        injection.bit = held > 0
+        injection.took_effect = held > 0
 
 
 def _draw_shape(bench: Bench, kind: str) -> LinkShape:
@@ -113,7 +114,7 @@ def _draw_shape(bench: Bench, kind: str) -> LinkShape:
     if kind == _DELAY:
         return LinkShape(delay_ms=delay_ms, jitter_ms=jitter_ms)
     if kind == _CONFUSION:
-        # Only frames under way can be overtaken: a little delay keeps some there.
+        # Only frames in flight can be overtaken, so add a small delay.
         duplicate, reorder = chance.uniform(0.02, 0.1), chance.uniform(0.05, 0.25)
         return LinkShape(delay_ms=10, jitter_ms=5, duplicate=duplicate, reorder=reorder)
     if kind == _DAMAGE:
@@ -124,7 +125,7 @@ def _draw_shape(bench: Bench, kind: str) -> LinkShape:
 
 
 def _pairs(bench: Bench, chosen: list[str], *, both: bool) -> list[Pair]:
-    """Returns the directed links between the chosen and all who talk to them."""
+    """Return the directed links between `chosen` and all other replicas and clients."""
     partners = [*bench.cluster.replicas, *bench.client_hosts]
     pairs = {(one, other) for one in chosen for other in partners if one != other}
     if both:

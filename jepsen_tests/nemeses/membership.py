@@ -1,4 +1,4 @@
-"""F13: replicas leave their group and join it anew while others break."""
+"""Membership nemesis (F13): removal and replacement of replicas."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ T = TypeVar("T")
 
 _JOIN_S = 30.0
 _TRY_S = 8.0
-_REMOVED, _DIED = "removed", "killed and given up"
+_REMOVED, _DIED = "removed", "killed and removed"
 
 
 class MembershipNemesis(Nemesis):
-    """F13: the target is removed for good; some time later it joins as somebody new, with nothing.
+    """Replica replacement (F13): the target is removed, then rejoins with an empty disk.
 
-    In turn it is removed while it runs (a leader hands over first), or after SIGKILL, as a machine
-    that is lost; and every other time it is killed again while it catches up.
+    The target is removed either while running (a leader transfers leadership first) or after
+    SIGKILL, like a lost machine. Every second time it is killed again while catching up.
 
-    Proof: it is not in the group's configuration, and then it votes in a later incarnation.
+    Proof: the target leaves the group's configuration, then becomes a voter with a higher
+    incarnation.
     """
 
     name = "F13"
@@ -39,16 +40,18 @@ class MembershipNemesis(Nemesis):
         self._turn = 0
 
     def choose_target(self, bench: Bench) -> str:
-        """Followers and leaders alternate, unless one is asked for."""
+        """Alternate between follower and leader, unless the run fixes the target."""
         return bench.target or self.targets[self._turn % len(self.targets)]
 
     def begin(self, bench: Bench) -> Injection:
-        """Removes the target."""
+        """Remove the target from its broker group."""
         group, target = bench.group(), self.choose_target(bench)
         replica = bench.pick(group, target)[0]
         turn, self._turn = self._turn, self._turn + 1
         if len(bench.members(group)) < 3:
-            raise HarnessError("a group of one has nobody to spare")
+            raise HarnessError(
+                f"cannot remove a replica from {group}: at least 3 replicas are required"
+            )
         how = (_REMOVED, _DIED)[turn // 2 % 2]
         before = _ask(bench, group, lambda members: members.configuration().member(replica))
         if before is None:
@@ -68,7 +71,7 @@ class MembershipNemesis(Nemesis):
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Lets it join with an empty disk, and waits until it votes."""
+        """Add the replica back with an empty disk and wait until it is a voter."""
         replica, group = injection.targets[0], injection.group
         dies = injection.details.pop("dies")
         place = _place(bench, group, replica)
@@ -99,11 +102,11 @@ class MembershipNemesis(Nemesis):
         injection.proof["votesAfterSeconds"] = round(time.monotonic() - began, 2)
         old, new = injection.proof["incarnations"]
         votes = member is not None and member.is_voter
-        injection.bit = injection.proof["removed"] and votes and new > old
+        injection.took_effect = injection.proof["removed"] and votes and new > old
 
 
 def _ask(bench: Bench, group: str, action: Callable[[GroupMembers], T]) -> T:
-    """Does something with a group's members from the control host; again while nobody leads."""
+    """Run a membership action from the control host, retrying errors for up to `_TRY_S`."""
     nameserver = bench.cluster.addressing.control(bench.cluster.nameserver_host)
 
     def run() -> T:

@@ -1,4 +1,4 @@
-"""F1, F2, F3: cuts of the network, each proved by the packets that it dropped."""
+"""Partition nemeses (F1, F2, F3). The proof of each fault is its count of dropped packets."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from jepsen_tests.nemeses.base import (
 
 
 def both_ways(left: Iterable[str], right: Iterable[str]) -> list[Pair]:
-    """Returns all directed pairs between two sets of hosts."""
+    """Return all directed pairs between two sets of hosts."""
     right = list(right)
     return [pair for a in left for b in right for pair in ((a, b), (b, a))]
 
 
 class _Cut(Nemesis):
-    """Common to all: some pairs are cut and later healed."""
+    """Base class for nemeses that cut a set of links."""
 
     def start_cut(self, bench: Bench, injection: Injection, pairs: Sequence[Pair]) -> Injection:
         injection.details["droppedBefore"] = bench.network.dropped()
@@ -34,53 +34,53 @@ class _Cut(Nemesis):
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Heals."""
+        """Heal the partition and record the dropped packets."""
         after = bench.network.dropped()
         bench.cuts.remove(injection.details.pop("token"))
         wire_proof(injection, injection.details.pop("droppedBefore"), after)
 
 
 class IsolateNemesis(_Cut):
-    """F1: the target is alone: without its peers, or without anybody (clients and nameserver)."""
+    """Isolation (F1) of the target from its peers, or also from clients and the nameserver."""
 
     name = "F1"
     title = "partition: isolate"
     targets = (LEADER, LEADER, FOLLOWER, MINORITY)
 
     def begin(self, bench: Bench) -> Injection:
-        """Cuts the target off."""
+        """Isolate the target."""
         group, target = bench.group(), self.choose_target(bench)
         alone = bench.pick(group, target)
         rest = [member for member in bench.cluster.replicas if member not in alone]
         everybody = bench.chance.random() < 0.5
         if everybody:
             rest += [bench.cluster.nameserver_host, *bench.client_hosts]
-        variant = f"isolate {target}" + (" from everybody" if everybody else " from its peers")
+        variant = f"isolate {target}" + (" from all hosts" if everybody else " from its peers")
         return self.start_cut(bench, Injection(variant, alone, group), both_ways(alone, rest))
 
 
 class TopologyNemesis(_Cut):
-    """F2: cuts that no two hosts see alike: a bridge, a ring, one direction only."""
+    """Partial partitions (F2): a bridge, a ring of majorities, or one-way cuts."""
 
     name = "F2"
     title = "partition: bridge, ring, one-way"
     targets = (LEADER, LEADER, FOLLOWER)
 
     def begin(self, bench: Bench) -> Injection:
-        """Cuts in one of these shapes."""
+        """Create a partition with a random topology."""
         group = bench.group()
         target = self.choose_target(bench)
         first = bench.pick(group, target)[0]
         others = [member for member in bench.members(group) if member != first]
         bench.chance.shuffle(others)
-        # Followers have nothing to say to each other: a cut that does not touch the leader's links
-        # would touch nothing. Those who meet it are the first of the others, or the target itself.
+        # Followers do not talk to each other, so a cut has an effect only on the leader's links.
+        # Sort the leader first: every topology cuts the links of `first` and `others[0]`.
         leader = bench.leader(group)
         others.sort(key=lambda member: member != leader)
         shape = bench.chance.choice(["bridge", "deaf", "mute", "ring", "half-deaf"])
         pairs: list[Pair]
         if shape == "bridge":
-            # One host in the middle sees both sides, which do not see each other.
+            # The middle host reaches both sides, which cannot reach each other.
             middle = others.pop()
             half = len(others) // 2
             left, right = [first, *others[:half]], others[half:]
@@ -98,25 +98,25 @@ class TopologyNemesis(_Cut):
             variant = "ring of majorities"
         elif shape == "deaf":
             pairs = [(other, first) for other in others]
-            variant = f"{target} hears nobody"
+            variant = f"{target} receives from no peer"
         elif shape == "half-deaf":
             pairs = [(others[0], first)]
-            variant = f"{target} does not hear {others[0]}"
+            variant = f"{target} does not receive from {others[0]}"
         else:
             pairs = [(first, other) for other in others]
-            variant = f"nobody hears {target}"
+            variant = f"{target} sends to no peer"
         return self.start_cut(bench, Injection(variant, [first], group), pairs)
 
 
 class ClientCutNemesis(_Cut):
-    """F3: clients on the wrong side, clients alone, or the replicas' own traffic alone."""
+    """Client partitions (F3): a client with the minority, a client alone, or the Raft port."""
 
     name = "F3"
     title = "partition: clients, Raft port"
     targets = (LEADER, LEADER, FOLLOWER)
 
     def begin(self, bench: Bench) -> Injection:
-        """Cuts in one of these ways."""
+        """Create a random kind of partition."""
         group, target = bench.group(), self.choose_target(bench)
         alone = bench.pick(group, target)
         rest = [member for member in bench.cluster.replicas if member not in alone]
@@ -124,7 +124,7 @@ class ClientCutNemesis(_Cut):
         others = [host for host in bench.client_hosts if host != client]
         shapes = ["client with the minority", "client alone"]
         if bench.capabilities.backend is not Backend.PROXY:
-            shapes.append("raft port only")  # takes a packet filter
+            shapes.append("raft port only")  # requires a packet filter
         shape = bench.chance.choice(shapes)
         injection = Injection(f"{shape} ({target})", [*alone], group)
         if shape == "client with the minority":
@@ -141,18 +141,18 @@ class ClientCutNemesis(_Cut):
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Heals."""
+        """Heal the partition and unblock the Raft port."""
         super().end(bench, injection)
         if "port" in injection.details:
             bench.namespaces.cut_port([], RAFT_PORT)
 
 
 class ToothlessNemesis(IsolateNemesis):
-    """K19, a control of the harness itself: says that it isolates a replica and cuts nothing."""
+    """A partition that has no effect: the positive control K19 of the harness itself."""
 
-    title = "partition that does not bite"
+    title = "partition without effect"
 
     def start_cut(self, bench: Bench, injection: Injection, pairs: Sequence[Pair]) -> Injection:
-        """Cuts two hosts that never talk to each other."""
+        """Cut a link that carries no traffic."""
         nobody = (bench.cluster.nameserver_host, bench.cluster.nameserver_host)
         return super().start_cut(bench, injection, [nobody])

@@ -1,4 +1,4 @@
-"""F4 and F5: processes that die or stand still."""
+"""Process nemeses: kill (F4) and pause (F5)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from jepsen_tests.nemeses.base import (
 
 
 class KillNemesis(Nemesis):
-    """F4: SIGKILL, and a restart some time later. Proof: the pid is gone, another one serves."""
+    """SIGKILL followed by a restart (F4). Proof: the process exits and gets a new pid."""
 
     name = "F4"
     title = "kill -9 and restart"
@@ -31,7 +31,7 @@ class KillNemesis(Nemesis):
     hold_s = (0.5, 3.0)
 
     def begin(self, bench: Bench) -> Injection:
-        """Kills the target."""
+        """Kill the target."""
         group, target = bench.group(), self.choose_target(bench)
         chosen = bench.pick(group, target)
         injection = Injection(f"kill {target}", chosen, group)
@@ -45,29 +45,29 @@ class KillNemesis(Nemesis):
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Starts the target again."""
+        """Restart the target."""
         new = {replica: bench.cluster.start(replica) for replica in injection.targets}
         old = injection.details.pop("pids")
         injection.proof["pids"] = {replica: [old[replica], new[replica]] for replica in new}
-        injection.bit = bool(injection.proof["gone"]) and all(
+        injection.took_effect = bool(injection.proof["gone"]) and all(
             new[replica] != old[replica] for replica in new
         )
 
 
 class Signalled(Protocol):
-    """What sends signals to replicas."""
+    """The part of a cluster that sends signals to replicas."""
 
     def signal(self, replica: str, number: signal.Signals) -> int:
-        """Sends one; returns the process id. Raises a HarnessError if it does not run."""
+        """Signal a replica and return its pid; raise `HarnessError` if it is not running."""
         ...
 
 
 def stop_all(cluster: Signalled, replicas: Sequence[str]) -> dict[str, int]:
-    """Stops these replicas with SIGSTOP, or none of them; returns their process ids.
+    """Pause either all or none of `replicas` with SIGSTOP, and return their pids.
 
     Raises:
-        DLedgerError: One does not run, because another fault has killed it. A replica that stayed
-            stopped with nobody to wake it would be taken for one that hangs.
+        DLedgerError: Another fault has killed a replica. The others are resumed, because a
+            replica left paused would look like a hang.
     """
     stopped: dict[str, int] = {}
     try:
@@ -81,10 +81,9 @@ def stop_all(cluster: Signalled, replicas: Sequence[str]) -> dict[str, int]:
 
 
 class PauseNemesis(Nemesis):
-    """F5: SIGSTOP for longer than any time limit, then SIGCONT. Proof: the kernel's state T.
+    """SIGSTOP for longer than the timeouts, then SIGCONT (F5). Proof: process state T.
 
-    Also of a client, be it a producer or the members of a consumer group in that process: they
-    wake up with what they held, believing that no time has passed.
+    The target can also be a client. Its producers or consumers then resume with stale state.
     """
 
     name = "F5"
@@ -92,7 +91,7 @@ class PauseNemesis(Nemesis):
     targets = (LEADER, LEADER, FOLLOWER, MAJORITY, CLIENT)
 
     def begin(self, bench: Bench) -> Injection:
-        """Stops the target."""
+        """Pause the target."""
         target = self.choose_target(bench)
         if target == CLIENT:
             return self._begin_client(bench)
@@ -105,23 +104,23 @@ class PauseNemesis(Nemesis):
     def _begin_client(bench: Bench) -> Injection:
         pids = bench.worker_pids()
         if not pids:
-            raise HarnessError("no client process runs")
+            raise HarnessError("no client process is running")
         host = bench.chance.choice(sorted(pids))
         os.kill(pids[host], signal.SIGSTOP)
         return Injection(f"pause client {host}", [host], "", {"pids": {host: pids[host]}})
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Lets the target go on."""
+        """Resume the target."""
         pids = injection.details.pop("pids")
         states = {name: process_state(pid) for name, pid in pids.items()}
         failures: list[str] = []
         for name, pid in pids.items():
             try:
-                # Known to be the same process as before: it has not been waited for.
+                # The pid cannot have been reused, because the process has not been reaped.
                 os.kill(pid, signal.SIGCONT)
             except OSError as error:
                 failures.append(f"{name}: {error.strerror}")
         injection.proof["states"] = states
         if failures:
             injection.proof["failures"] = failures
-        injection.bit = all(state == "T" for state in states.values())
+        injection.took_effect = all(state == "T" for state in states.values())

@@ -1,4 +1,4 @@
-"""All nemeses by name."""
+"""Lookup of nemeses by name."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ ALL_NAMES = tuple(sorted(NEMESES, key=lambda name: int(name[1:])))
 
 
 def parse_nemeses(text: str) -> list[str]:
-    """Splits `F1,F4`; `none` or nothing means no fault.
+    """Parse a list such as `F1,F4`; `none` or "" means no faults.
 
     Raises:
         HarnessError: A name is unknown.
@@ -50,14 +50,16 @@ def parse_nemeses(text: str) -> list[str]:
     names = [name for name in names if name != "NONE"]
     for name in names:
         if name not in ALL_NAMES:
-            raise HarnessError(f"no nemesis {name}; there are {', '.join(ALL_NAMES)} and none")
+            raise HarnessError(
+                f"unknown nemesis {name}: expected one of {', '.join(ALL_NAMES)} or none"
+            )
     return list(dict.fromkeys(names))
 
 
 def make_nemeses(
     names: list[str], capabilities: Capabilities
 ) -> tuple[list[Nemesis], dict[str, str]]:
-    """Returns those that can run here, and why the others cannot."""
+    """Return the nemeses that can run on this machine, and the reason for each one skipped."""
     usable: list[Nemesis] = []
     skipped: dict[str, str] = {}
     for name in names:

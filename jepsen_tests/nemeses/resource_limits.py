@@ -1,4 +1,4 @@
-"""F12: too little CPU, memory or descriptors."""
+"""Resource limit nemesis (F12): CPU, memory and file descriptors."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from jepsen_tests.nemeses.base import ALL, FOLLOWER, LEADER, Bench, Injection, N
 
 _CGROUP = Path("/sys/fs/cgroup")
 _PERIOD_US = 100_000
-# On top of what it has: pages keep the account they were taken on. A busy replica takes half a
-# megabyte a second for its log alone, so that more than this would never be felt.
+# In addition to current usage, because existing pages stay charged to their old cgroup. A busy
+# replica allocates about 0.5 MB per second for its log, so a higher limit would have no effect.
 _MEMORY_BYTES = 1024 * 1024
-# Nearly all of these are taken from the start: whatever is opened from now on is refused. (A limit
-# at the number in use would leave the gaps between them.)
+# Nearly all descriptors below this limit are in use from startup, so new opens fail. A limit equal
+# to the number in use would leave gaps between them free.
 _DESCRIPTORS = 10
 
 
 class LimitNemesis(Nemesis):
-    """F12: 10 % of a CPU, hardly more memory than in use, ten descriptors."""
+    """Resource limits (F12): 10 % of a CPU, 1 MiB of additional memory, or ten descriptors."""
 
     name = "F12"
     title = "CPU, memory, descriptors"
@@ -32,11 +32,11 @@ class LimitNemesis(Nemesis):
         self._turn = 0
 
     def unavailable(self, capabilities: Capabilities) -> str:
-        """Needs control groups."""
+        """Return why cgroups or prlimit are unavailable, or ""."""
         return capabilities.cgroup or capabilities.prlimit
 
     def begin(self, bench: Bench) -> Injection:
-        """Limits the target, in each way in turn."""
+        """Apply the next kind of limit to the target."""
         group, target = bench.group(), self.choose_target(bench)
         shape = ("cpu", "descriptors", "memory")[self._turn % 3]
         self._turn += 1
@@ -60,13 +60,13 @@ class LimitNemesis(Nemesis):
                 (path / "cpu.cfs_period_us").write_text(str(_PERIOD_US))
                 (path / "cpu.cfs_quota_us").write_text(str(_PERIOD_US // 10))
             else:
-                # Only what it takes from now on counts: pages it has keep their old account.
+                # Only new allocations count: existing pages stay charged to the old cgroup.
                 (path / "memory.limit_in_bytes").write_text(str(_MEMORY_BYTES))
             (path / "cgroup.procs").write_text(str(pid))
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Lifts the limits; starts again whom they killed."""
+        """Remove the limits and restart the replicas that have exited."""
         shape = injection.details.pop("shape")
         if shape == "descriptors":
             self._end_descriptors(bench, injection)
@@ -78,8 +78,8 @@ class LimitNemesis(Nemesis):
                 _leave(path)
             name = "periodsThrottled" if shape == "cpu" else "memoryLimitHits"
             injection.proof[name] = evidence
-            # A starved leader sends so little that its followers have enough.
-            injection.bit = any(evidence.values())
+            # A throttled leader sends so little that its followers may stay below their limit.
+            injection.took_effect = any(evidence.values())
         for replica in injection.targets:
             if bench.cluster.pid(replica) is None:
                 injection.proof[f"{replica} ended"] = bench.cluster.wait_gone(replica, 0.1)
@@ -87,7 +87,7 @@ class LimitNemesis(Nemesis):
 
     @staticmethod
     def _end_descriptors(bench: Bench, injection: Injection) -> None:
-        """Proof: while the limit holds, a new connection gets no answer."""
+        """Prove that new connections get no response, then raise the descriptor limit."""
         from cli.cluster import probe
 
         silent = {}
@@ -101,13 +101,13 @@ class LimitNemesis(Nemesis):
             with contextlib.suppress(HarnessError):
                 run_tool(["prlimit", "--pid", str(pid), "--nofile=4096:"])
         injection.proof["refusedConnections"] = silent
-        injection.bit = all(silent.values())
+        injection.took_effect = all(silent.values())
 
 
 def _pid(bench: Bench, replica: str) -> int:
     pid = bench.cluster.pid(replica)
     if pid is None:
-        raise HarnessError(f"{replica} does not run")
+        raise HarnessError(f"{replica} is not running")
     return pid
 
 
@@ -130,13 +130,13 @@ def _hits(path: Path) -> int:
 
 
 def remove_groups(run_id: str) -> None:
-    """Removes the control groups of a run."""
+    """Remove the cgroups of a run."""
     for path in _CGROUP.glob(f"*/dl{run_id}-*"):
         _leave(path)
 
 
 def _leave(path: Path) -> None:
-    """Moves what is left to the parent and removes the group."""
+    """Move a cgroup's processes to its parent and remove the cgroup."""
     deadline = time.monotonic() + 3.0
     while path.exists() and time.monotonic() < deadline:
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""F7: a replica falls behind what its leader still has, and gets a snapshot while things break."""
+"""Snapshot nemesis (F7): forces a snapshot installation and disrupts the transfer."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ SEGMENT_BYTES = 128 * 1024
 _TRIM_S = 15.0
 _INSTALL_S = 15.0
 _POLL_S = 0.05
-# More than the load needs, or the snapshot would have to wait for the end of the narrowness.
+# Must exceed the workload's bandwidth, or the snapshot would stall until the limit is removed.
 _SENDING_RATE = "8mbit"
 _INSTALLED = re.compile(r"snapshot installed: applied_index=(\d+)")
 _RECEIVING = re.compile(r"receiving a snapshot: applied_index=(\d+)")
 _CUT, _PAUSE, _KILL = "cut off", "stopped", "killed"
 _CALM, _NARROW, _KILLED, _LEADER_CUT = (
     "",
-    "over a narrow link",
+    "over a rate-limited link",
     "killed while receiving",
     "sender cut off while sending",
 )
 
 
 class SnapshotNemesis(Nemesis):
-    """F7: the target is away until the leader has dropped the log that it would need.
+    """Snapshot installation (F7): the target stays away until the leader has compacted its log.
 
-    A leader is cut off from its peers, so that what clients still give it must be undone by the
-    snapshot; a follower is cut off, stopped or killed. Each in turn, and so is what happens while
-    the snapshot arrives: nothing, a narrow link, the receiver's death, a cut of the sender.
+    A targeted leader is partitioned from its peers, so the snapshot must discard the writes that
+    clients still send to it. A targeted follower is partitioned, paused or killed, in rotation.
 
-    Proof: the target's log says that it has installed a snapshot.
+    The fault during the transfer also rotates: none, a rate limit, killing the receiver, or
+    partitioning the sender. Proof: the target logs that it has installed a snapshot.
     """
 
     name = "F7"
@@ -47,7 +47,7 @@ class SnapshotNemesis(Nemesis):
     settings: ClassVar[Mapping[str, Mapping[str, Any]]] = {
         "store": {"segment_bytes": SEGMENT_BYTES, "retention_bytes": 4 * SEGMENT_BYTES},
         "timing": {"retention_check_s": 0.3, "retention_wait_s": 1.5},
-        # What is on its way already arrives after the heal, however old: little of the log.
+        # Data in flight arrives after the heal, however old it is, so keep the window small.
         "raft": {"window_bytes": SEGMENT_BYTES, "append_bytes_max": SEGMENT_BYTES // 2},
     }
 
@@ -55,15 +55,15 @@ class SnapshotNemesis(Nemesis):
         self._turn = 0
 
     def unavailable(self, capabilities: Capabilities) -> str:
-        """Works everywhere."""
+        """Return "": this nemesis runs on every backend."""
         return ""
 
     def choose_target(self, bench: Bench) -> str:
-        """Leaders and followers alternate, unless one is asked for."""
+        """Alternate between leader and follower, unless the run fixes the target."""
         return bench.target or self.targets[self._turn % len(self.targets)]
 
     def begin(self, bench: Bench) -> Injection:
-        """Takes the target away from its group."""
+        """Partition, pause or kill the target."""
         group, target = bench.group(), self.choose_target(bench)
         replica = bench.pick(group, target)[0]
         turn, self._turn = self._turn, self._turn + 1
@@ -84,7 +84,7 @@ class SnapshotNemesis(Nemesis):
         return injection
 
     def end(self, bench: Bench, injection: Injection) -> None:
-        """Waits until the log is too short, lets the target back, and breaks something else."""
+        """Wait for compaction, reconnect the target, and disrupt the snapshot transfer."""
         replica, details = injection.targets[0], injection.details
         before = details.pop("installed")
         try:
@@ -98,7 +98,7 @@ class SnapshotNemesis(Nemesis):
         self._calm(bench, injection)
         installs = _installs(bench, replica)[before:]
         injection.proof["snapshotsInstalled"] = installs
-        injection.bit = bool(installs)
+        injection.took_effect = bool(installs)
 
     @staticmethod
     def _let_back(bench: Bench, replica: str, details: dict[str, Any]) -> None:
@@ -138,7 +138,7 @@ class SnapshotNemesis(Nemesis):
 
 
 def _is_beyond(bench: Bench, injection: Injection) -> bool:
-    """Whether the leader's log begins behind all that the target has of it."""
+    """Return whether the leader's log starts after the end of the target's log."""
     replica = injection.targets[0]
     leader = bench.cluster.leader(injection.group)
     if leader in (None, replica):
@@ -154,7 +154,7 @@ def _is_beyond(bench: Bench, injection: Injection) -> bool:
 
 
 def _segments(bench: Bench, replica: str) -> list[int]:
-    """Returns the physical offsets at which a replica's segments begin."""
+    """Return the sorted base offsets of a replica's segments."""
     directory = bench.cluster.volumes.directory(replica) / "log"
     with contextlib.suppress(OSError):
         return sorted(int(path.name) for path in directory.iterdir() if path.name.isdigit())
@@ -166,7 +166,7 @@ def _installs(bench: Bench, replica: str) -> list[int]:
 
 
 def _lines(bench: Bench, replica: str, pattern: re.Pattern[str]) -> list[int]:
-    """Returns the applied indexes that a replica's log names in such lines."""
+    """Return the applied indexes from the replica's log lines that match `pattern`."""
     with contextlib.suppress(OSError):
         text = bench.cluster.log_path(replica).read_text(encoding="utf-8", errors="replace")
         return [int(found) for found in pattern.findall(text)]

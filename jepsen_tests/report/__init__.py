@@ -1,1 +1,1 @@
-"""What a run leaves behind: counts, gaps between acknowledgements, a timeline for people."""
+"""Run reports: counts, gaps between acknowledgements, and an HTML timeline."""

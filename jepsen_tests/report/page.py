@@ -1,4 +1,4 @@
-"""The page that a person opens: verdict, timeline, faults with their proof, pauses, counts."""
+"""The HTML report: verdict, timeline, faults with their proofs, pauses and counts."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ _KEYS = (
     ("append", "appends acknowledged"),
     ("read", "reads"),
     ("deliver", "deliveries"),
-    ("bad", "unknown or refused"),
-    ("ok", "leads (number: term)"),
+    ("bad", "indeterminate or failed"),
+    ("ok", "leader (with term)"),
 )
 
 
@@ -74,7 +74,7 @@ def render_page(
     verdict_lines: Sequence[str],
     facts: Mapping[str, Any],
 ) -> str:
-    """Returns the page. It needs nothing from elsewhere."""
+    """Return the report as a self-contained HTML page."""
     boxes = "".join(
         f'<div class="card"><b>{escape(value)}</b><span>{escape(name)}</span></div>'
         for name, value in cards.items()
@@ -90,11 +90,11 @@ def render_page(
         f'<p class="sub">{legend}; red bands: faults, hover for the proof</p>',
         "<h2>Verdict</h2>",
         f"<pre>{escape(chr(10).join(verdict_lines))}</pre>",
-        "<h2>Faults and the proof that each bit</h2>",
+        "<h2>Faults and proof of their effect</h2>",
         _faults(series),
         "<h2>Pauses between acknowledged appends</h2>",
         _gaps(series),
-        "<h2>What ended without an acknowledgement</h2>",
+        "<h2>Indeterminate and failed operations</h2>",
         _table(
             ("count", "status: error"), [(n, text) for text, n in series.errors.most_common(15)]
         ),
@@ -115,11 +115,11 @@ def _faults(series: Series) -> str:
     rows = []
     for fault in series.faults:
         end = "open" if fault.ret is None else f"{series.at(fault.ret):.2f}"
-        bit = {True: "yes", False: "NO", None: "unproven"}[fault.bit]
+        effect = {True: "yes", False: "NO", None: "unproven"}[fault.bit]
         proof = "; ".join(f"{name}: {value}" for name, value in fault.proof.items())
         name = f"{fault.name} {fault.details.get('variant', '')}"
         begin = f"{series.at(fault.inv):.2f}"
-        rows.append((begin, end, name, ", ".join(fault.targets), bit, proof))
+        rows.append((begin, end, name, ", ".join(fault.targets), effect, proof))
     return _table(("from s", "to s", "fault", "on", "bit", "proof"), rows)
 
 

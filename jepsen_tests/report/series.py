@@ -1,4 +1,4 @@
-"""One pass over a history: rates, latencies, gaps between acknowledgements, counts."""
+"""Time series of a history: rates, latencies, gaps between acknowledgements, and counts."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TROUBLES_MAX = 3000
 
 @dataclass
 class Bucket:
-    """What ended within a quarter of a second."""
+    """The operations completed within a quarter of a second."""
 
     appends: int = 0
     reads: int = 0
@@ -43,7 +43,7 @@ class Bucket:
     latencies_ns: list[int] = field(default_factory=list)
 
     def quantile_ms(self, share: float) -> float:
-        """Returns a quantile of the acknowledged appends' latencies; 0 if there is none."""
+        """Return a latency quantile of the acknowledged appends, or 0 if there are none."""
         if not self.latencies_ns:
             return 0.0
         ordered = sorted(self.latencies_ns)
@@ -52,7 +52,7 @@ class Bucket:
 
 @dataclass(frozen=True)
 class Gap:
-    """No append was acknowledged between two instants."""
+    """An interval in which no append was acknowledged."""
 
     begin_ns: int
     end_ns: int
@@ -60,16 +60,16 @@ class Gap:
 
     @property
     def ms(self) -> float:
-        """How long it was."""
+        """The duration in milliseconds."""
         return (self.end_ns - self.begin_ns) / 1e6
 
 
 @dataclass
 class Series:
-    """All that the report shows of a history.
+    """The data for the report of one history.
 
     Attributes:
-        troubles: (ret, duration in ms, status) of appends that were not acknowledged.
+        unacknowledged: (ret, duration in ms, status) of indeterminate and failed appends.
     """
 
     begin_ns: int = 0
@@ -84,17 +84,12 @@ class Series:
     errors: Counter[str] = field(default_factory=Counter)
 
     def at(self, ns: int) -> float:
-        """Returns seconds since the beginning of the load."""
+        """Convert a timestamp to seconds since the start of the load."""
         return (ns - self.begin_ns) / NS_PER_S
 
 
 def measure(records: Iterable[AnyRecord], phases: Sequence[Phase]) -> Series:
-    """Reads a history once.
-
-    Args:
-        records: All of it.
-        phases: Its phases: the load lies between `load` and `heal`.
-    """
+    """Compute the series in one pass. The load lasts from phase `load` to phase `heal`."""
     times = {phase.name: phase.t for phase in phases}
     series = Series(begin_ns=times.get("load", 0), phases=list(phases))
     series.end_ns = max(times.get("heal", 0), series.begin_ns)
@@ -172,7 +167,7 @@ def _trouble(series: Series, bucket: Bucket, status: str, error: str) -> None:
 
 
 def _gaps(series: Series, acks: list[int]) -> list[Gap]:
-    """Returns the longest pauses between acknowledgements during the load, the longest first."""
+    """Return the longest gaps between acknowledgements during the load, longest first."""
     inside = acks[: bisect_right(acks, series.end_ns)]
     found = [
         Gap(a, b, _faults_between(series.faults, a, b))
@@ -192,7 +187,7 @@ def _faults_between(faults: Sequence[Fault], begin_ns: int, end_ns: int) -> tupl
 
 
 def availability(series: Series) -> dict[str, float]:
-    """Returns the share of the load's time with acknowledgements, and the longest pause."""
+    """Return the fraction of the load time with acknowledgements, and the longest gap."""
     total = max(1, series.end_ns - series.begin_ns)
     silent = sum(gap.end_ns - gap.begin_ns for gap in series.gaps)
     longest = max((gap.ms for gap in series.gaps), default=0.0)

@@ -1,4 +1,4 @@
-"""The timeline: an SVG with the load, its latency, who led, and what was broken, on one axis."""
+"""SVG timeline of a run's throughput, latency, leaders and faults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LATENCY_MS = (0.1, 10_000.0)
 
 
 class Timeline:
-    """Draws one run."""
+    """Renderer for the timeline of one run."""
 
     def __init__(self, series: Series, replicas: Sequence[str]) -> None:
         self._series = series
@@ -28,7 +28,7 @@ class Timeline:
         self._height = self._lanes_top + LANE_H * len(self._replicas) + 34
 
     def render(self) -> str:
-        """Returns the SVG element."""
+        """Return the SVG element."""
         self._bands()
         self._rate()
         self._latency()
@@ -57,7 +57,7 @@ class Timeline:
         self._add(f'<text x="{x}" y="{y}" class="{kind}">{escape(text)}</text>')
 
     def _bands(self) -> None:
-        """One translucent band for each fault through all panels; two rows of labels."""
+        """Draw a translucent band across all panels for each fault, with two rows of labels."""
         bottom = self._lanes_top + LANE_H * len(self._replicas)
         for number, fault in enumerate(self._series.faults):
             left, right = self._x(self._series.at(fault.inv)), self._x(self._end(fault))
@@ -118,7 +118,7 @@ class Timeline:
             self._add(f'<circle class="{status}" cx="{x}" cy="{y}" r="1.6"/>')
 
     def _lanes(self) -> None:
-        """A lane for each replica: full while it led, crossed out while a fault aimed at it."""
+        """Draw one row per replica, showing its terms as leader and the faults that target it."""
         for number, replica in enumerate(self._replicas):
             y = self._lanes_top + number * LANE_H
             self._text(LEFT - 6, y + 14, replica, "end")
@@ -190,7 +190,7 @@ def _tooltip(series: Series, fault: Fault) -> str:
 
 
 def _nice(value: float) -> float:
-    """Returns a round number of at least this value."""
+    """Round `value` up to a round number for an axis limit."""
     if value <= 0:
         return 1.0
     power = 10.0 ** math.floor(math.log10(value))

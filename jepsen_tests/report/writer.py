@@ -1,10 +1,10 @@
-"""Writes what a run leaves behind, beside its history.
+"""Writer for the report files next to a run's history.
 
-verdict.json     the judgement, with figures
+verdict.json     the verdict and summary figures
 faults.json      every fault with its proof
 gaps.tsv         pauses between acknowledged appends
-timeline.html    for people: all of it on one page
-versions.json    what was run with
+timeline.html    all of the above on one page
+versions.json    options, machine capabilities and software versions
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def write_report(
     replicas: list[str],
     versions: dict[str, str],
 ) -> None:
-    """Writes verdict, counts, gaps and timeline into the run's folder."""
+    """Write all report files to the run's folder."""
     series = measure(read_history(history), log.phases)
     result.figures |= availability(series)
     folder = result.folder
@@ -59,11 +59,11 @@ def _page(
     lines = list(result.verdict.lines()) if result.verdict is not None else []
     lines += [f"unknown because {reason}" for reason in result.reasons if reason not in lines]
     cards = {
-        "operations judged": f"{figures.get('operations', 0):,}",
+        "operations checked": f"{figures.get('operations', 0):,}",
         "per second": f"{figures.get('operationsPerSecond', 0):,}",
         "appends acknowledged": f"{series.counts['appends ok']:,}",
-        "of unknown fate": f"{series.counts['appends info']:,}",
-        "faults that bit": f"{figures.get('faultsThatBit', 0)} of {figures.get('faults', 0)}",
+        "indeterminate": f"{series.counts['appends info']:,}",
+        "effective faults": f"{figures.get('faultsThatBit', 0)} of {figures.get('faults', 0)}",
         "leader changes": str(figures.get("leaderChanges", 0)),
         "longest pause": f"{figures.get('longestAckGapMs', 0):,.0f} ms",
         "time with acks": f"{100 * figures.get('shareOfTimeWithAcks', 0):.1f} %",
@@ -83,7 +83,7 @@ def _page(
 
 
 def command_line(options: RunOptions) -> list[str]:
-    """Returns what to type for a run like this one."""
+    """Return the command that repeats a run with these options."""
     words = ["dledger", "jepsen", "run", "--workload", options.workload]
     words += ["--nemesis", ",".join(options.nemeses) or "none", "--time", f"{options.time_s:g}"]
     words += ["--seed", str(options.seed), "--replicas", str(options.replicas)]

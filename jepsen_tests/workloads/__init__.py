@@ -1,1 +1,1 @@
-"""What clients do during a run, and the histories they write."""
+"""Workloads: the client operations of a run, and the recording of their history."""

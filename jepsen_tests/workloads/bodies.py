@@ -1,4 +1,4 @@
-"""Message bodies that carry a value and show if a single bit of them changed."""
+"""Message bodies that encode a value and reveal corruption."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ VALUE_BYTES = 8
 
 
 def body_of(value: int, size_bytes: int) -> bytes:
-    """Returns a body: the value, repeated."""
+    """Return a body that repeats the value's eight bytes."""
     head = value.to_bytes(VALUE_BYTES, "big")
     return (head * (size_bytes // VALUE_BYTES + 1))[: max(size_bytes, VALUE_BYTES)]
 
 
 def value_of(body: bytes) -> Value:
-    """Returns the value in a body; for a damaged one a text that nobody can have written."""
+    """Return the value in a body. A corrupt body yields a string that no append writes."""
     value = int.from_bytes(body[:VALUE_BYTES], "big")
     if len(body) >= VALUE_BYTES and value < 1 << 63 and body == body_of(value, len(body)):
         return value

@@ -1,8 +1,8 @@
-"""The sending side of W8: a topic that grows, shrinks, and is deleted and created again.
+"""Producer for a topic that grows, shrinks, and is deleted and re-created (W8).
 
-All that is acknowledged is owed to the group that reads it. Behind every change each queue gets
-messages at once, before consumers can have heard of it: the group would begin at the end of a queue
-that is new to it, and so skips what it is not told of.
+The consumer group must receive every acknowledged message. After each change, every queue gets
+messages immediately, before the consumers discover it. The group consumes from the latest offset,
+so it would skip these messages unless the broker sets its initial offsets.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short, st
 from jepsen_tests.workloads.topic_changes import TopicChanges
 
 _SENDERS = 8
-_GREETINGS = 3  # messages that each queue gets right after a change
+_GREETINGS = 3  # per queue, immediately after a change
 _REST_S = 0.02
 _BETWEEN_S = (0.3, 1.5)
 
 
 async def run_changing_topic(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Runs until told to stop; leaves the topic with the queues that the final read looks at."""
+    """Run until `stopping` is set, then restore the queue count that the final read expects."""
     session = session_config(plan)
     producing = ProducerConfig(
         attempt_timeout_s=plan.timeout_s,
@@ -75,7 +75,7 @@ class _Sender:
         self._changes = changes
 
     async def run(self, pacer: Pacer, chance: random.Random) -> None:
-        """One process: a message after the other."""
+        """Send messages sequentially, as one process."""
         process = Process(self._recorder)
         while await pacer.turn():
             async with self._changes.sending() as queues:
@@ -84,7 +84,7 @@ class _Sender:
                 await pacer.rest(_REST_S)
 
     async def change(self, stopping: asyncio.Event) -> None:
-        """One change after the other; messages for all queues behind each."""
+        """Change the topic repeatedly, and send to all its queues after each change."""
         process = Process(self._recorder)
         pacer = Pacer(0, random.Random(0), stopping)
         chance = random.Random(f"{self._plan.seed}-pauses")

@@ -1,4 +1,4 @@
-"""The sending side of W5: delays by level and by time; some messages are recalled in time."""
+"""Producer of delayed messages (W5): delays by level and by time, and some recalls."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _PAUSE_S = 0.2
 
 
 async def run_delayed_send(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Runs until told to stop, then until all that was sent is due and stored, or overdue."""
+    """Send until `stopping` is set, then wait for the delayed messages to reach their queues."""
     config = ProducerConfig(
         attempt_timeout_s=plan.timeout_s,
         send_timeout_s=2 * plan.timeout_s,
@@ -54,10 +54,10 @@ class _Sender:
         self._producer = producer
         self._recalls: set[asyncio.Task[None]] = set()
         self._due_ns = 0
-        self._to_come = 0  # acknowledged, and not recalled for all we know
+        self._to_come = 0  # acknowledged, and not known to be recalled
 
     async def work(self, chance: random.Random, pacer: Pacer) -> None:
-        """One process: a message after the other."""
+        """Send messages sequentially, as one process."""
         process = Process(self._recorder)
         while await pacer.turn():
             if not await self._one(process, chance):
@@ -110,7 +110,7 @@ class _Sender:
         try:
             await self._producer.recall(handle)
         except DLedgerError as error:
-            # Refused may mean: recalled by an attempt whose answer was lost.
+            # Indeterminate even if rejected: an earlier attempt may have succeeded unacknowledged.
             record.status, record.error = "info", short(error)
         else:
             self._to_come -= 1
@@ -118,9 +118,9 @@ class _Sender:
         self._recorder.note("recall", record.status, record)
 
     async def settle(self) -> None:
-        """Waits until everything is due, and then for its being stored, which must not take long.
+        """Wait until all messages are due, then up to `_OVERDUE_S` for them to be enqueued.
 
-        What is not stored by then is for the checkers to find lost.
+        The checkers report messages that are still missing as lost.
         """
         if self._recalls:
             await asyncio.wait(self._recalls)

@@ -1,4 +1,4 @@
-"""The last act of every run: every queue read in full from every replica."""
+"""The final read of a run: every queue, in full, from every replica."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _PAUSE_S = 0.1
 
 
 async def run_final_read(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Reads everything once; a replica that cannot be read gets a read of status `info`."""
+    """Read all queues once. An unreachable replica is recorded as an `info` read."""
     wire = Wire(plan.replicas, group=plan.group, timeout_s=5.0)
     try:
         for node in sorted(plan.replicas):
@@ -55,7 +55,7 @@ async def _read_queue(
 
 
 async def _fill(record: Read, topic: str, queue_id: int, wire: Wire) -> None:
-    # Whoever is asked: the barrier makes the leader tell how long the queue is by now.
+    # Any replica returns the leader's current length, confirmed by a read barrier.
     length = await wire.length(record.node, topic, queue_id)
     position, end, low = 0, 0, 0
     loop = asyncio.get_running_loop()
@@ -64,7 +64,7 @@ async def _fill(record: Read, topic: str, queue_id: int, wire: Wire) -> None:
         found = await wire.pull(record.node, topic, queue_id, position, _PULL_COUNT)
         end = found.offset_max
         if not found.offsets and position < found.offset_min:
-            # Retention has dropped the beginning: what there is begins here.
+            # Retention has deleted this range; restart at the min offset.
             record.values, record.offsets = [], None
             position = low = found.offset_min
         elif found.offsets:
@@ -78,6 +78,6 @@ async def _fill(record: Read, topic: str, queue_id: int, wire: Wire) -> None:
         elif position >= length or loop.time() >= deadline:
             break
         else:
-            await asyncio.sleep(_PAUSE_S)  # a follower that has not applied everything yet
+            await asyncio.sleep(_PAUSE_S)  # this follower is still catching up
     record.start = record.first = record.low = low
     record.max, record.end, record.whole = position - low + 1, end, True

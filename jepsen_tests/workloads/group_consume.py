@@ -1,7 +1,7 @@
-"""Members of a consumer group that come and go, then a drain: W2 to W5, W8.
+"""Consumer groups whose members join and leave, followed by a drain (W2 to W5, W8).
 
-When told to stop, a worker goes on until the group was given everything and has committed it, or a
-time is over. Members may live in several processes: what counts is what the group has committed.
+After the stop signal, a worker keeps consuming until the group has committed every message or the
+drain times out. Members may run in several processes, so the drain checks committed offsets.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from jepsen_tests.workloads.plan import WorkerPlan
 from jepsen_tests.workloads.recorder import Recorder
 
 MEMBERS = 3
-DRAIN_S = 85.0  # more than a lock outlives its owner
+DRAIN_S = 85.0  # longer than a dead owner's queue lock takes to expire
 _PLANTED_DRAIN_S = 8.0
 _PAUSE_S = 0.2
 
@@ -29,32 +29,32 @@ Condition = Callable[[], Awaitable[bool]]
 
 
 async def run_group_consume(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Three members share the queues; one after the other leaves and comes back as another."""
+    """Run three members that repeatedly leave the group and rejoin with new ids."""
     await consume(plan, recorder, stopping, MEMBERS)
 
 
 async def run_ordered_consume(
     plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event
 ) -> None:
-    """One member reads everything in order."""
+    """Run one member that consumes all queues in order."""
     await consume(plan, recorder, stopping, 1, ordered=True)
 
 
 async def run_ordered_group(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Members share the queues and read them in order; they leave and come back too.
+    """Run ordered members that repeatedly leave the group and rejoin.
 
-    A queue whose owner could not give its lock back stands still for up to a minute.
+    A queue whose owner failed to release its lock stalls for up to a minute.
     """
     await consume(plan, recorder, stopping, MEMBERS, ordered=True)
 
 
 async def run_latest_consume(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """As `run_group_consume`; where the group has no offset, its members begin at the end."""
+    """Run like `run_group_consume`, but start at the end of queues without a committed offset."""
     await consume(plan, recorder, stopping, MEMBERS, consume_from=ConsumeFrom.LATEST)
 
 
 async def run_group_member(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """One more member of the group, which leaves only with the load, if nobody kills it before."""
+    """Run one additional member, which stays until the load ends or its process is killed."""
     member = member_class(plan.plant)(plan, recorder, 0)
     await member.run(None, stopping)
 
@@ -71,15 +71,15 @@ async def consume(
     finished: Condition | None = None,
     max_attempts: int | None = None,
 ) -> None:
-    """Runs members until told to stop, then drains.
+    """Run group members until `stopping` is set, then drain the group.
 
     Args:
-        members: So many in this process.
-        ordered: Queues are read in order.
-        consume_from: Where members begin in a queue in which the group has no offset.
-        handle: What is done with a message.
-        finished: What must hold beside that everything is committed.
-        max_attempts: Deliveries before a message is dead.
+        members: The number of members in this process.
+        ordered: Whether to consume each queue in order.
+        consume_from: The initial offset for queues without a committed offset.
+        handle: The message handler.
+        finished: An additional condition for the end of the drain.
+        max_attempts: The number of deliveries before a message is dead-lettered.
     """
     info = Group(
         group=plan.consumers, topics=[plan.topic], ordered=ordered, max_attempts=max_attempts
@@ -97,7 +97,7 @@ async def consume(
                 consume_from=consume_from,
                 handle=handle,
             )
-            # Only while nothing drains: a group that shrinks to nothing would never be done.
+            # Members stop leaving once the drain starts; an empty group would never finish.
             settled = stopping if members > 1 else None
             tasks.create_task(member.run(settled, drained))
         await stopping.wait()
@@ -108,7 +108,7 @@ async def consume(
 
 async def _wait_drained(plan: WorkerPlan, finished: Condition | None) -> bool:
     loop = asyncio.get_running_loop()
-    # A group of broken parts may well never be done.
+    # With a planted fault, the drain may never finish.
     deadline = loop.time() + (_PLANTED_DRAIN_S if plan.plant else DRAIN_S)
     config = PullConsumerConfig(session=session_config(plan))
     async with AsyncPullConsumer(
@@ -121,12 +121,12 @@ async def _wait_drained(plan: WorkerPlan, finished: Condition | None) -> bool:
                 if complete and (finished is None or await finished()):
                     return True
             except DLedgerError:
-                pass  # asked again
+                pass  # retry
             await asyncio.sleep(_PAUSE_S)
     return False
 
 
 async def is_complete(asker: AsyncPullConsumer, queue: MessageQueue) -> bool:
-    """Whether a group has committed all that is in a queue."""
+    """Return whether the consumer's group has committed the whole queue."""
     end = await asker.offset_max(queue)
     return end == 0 or (await asker.committed(queue) or 0) >= end

@@ -1,4 +1,4 @@
-"""A place in a consumer group, where consumers follow each other, and all that they do is noted."""
+"""A consumer group member that restarts periodically and records all its events."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short
 _TAKE_S = 0.1
 _STAY_S = (4.0, 9.0)
 _AWAY_S = (0.2, 2.0)
-_QUICK_S = 0.015  # an ordered member is quick for so long, then slow with one message
+_QUICK_S = 0.015  # an ordered member runs at full speed this long between slow messages
 _SLOW_S = 0.05
-_LAST_WORK_S = 0.5  # longer than the next owner waits of its own accord
+_LAST_WORK_S = 0.5  # longer than the next owner would wait without a lock
 
 Handle = Callable[[ReceivedMessage, Value], bool]
-"""Gets a message; returns whether it is done with. If not, it must have called `nack`."""
+"""A handler that returns True on success. It must call `nack` before returning False."""
 
 
 def accept(_message: ReceivedMessage, _value: Value) -> bool:
-    """Handles a message without trouble."""
+    """Handle a message successfully."""
     return True
 
 
 class NotedOffsets(Offsets):
-    """A consumer's offsets; every commit is written down."""
+    """An offset store that records every commit in the history."""
 
     def __init__(self, session: ClientSession, recorder: Recorder, consumer: str) -> None:
         super().__init__(session)
@@ -55,7 +55,7 @@ class NotedOffsets(Offsets):
         timeout_s: float | None = None,
         only: str = "",
     ) -> None:
-        """Commits as `Offsets`."""
+        """Commit an offset and record the operation."""
         process = self._processes.get(queue)
         if process is None:
             process = self._processes[queue] = Process(self._recorder)
@@ -73,7 +73,7 @@ class NotedOffsets(Offsets):
             await super().commit(group, queue, offset, timeout_s=timeout_s, only=only)
             record.status = "ok"
         except DLedgerError as error:
-            record.error = short(error)  # made again until it is answered: `info` in any case
+            record.error = short(error)  # commits are retried, so any error means `info`
             raise
         finally:
             record.ret = now_ns()
@@ -83,7 +83,7 @@ class NotedOffsets(Offsets):
 
 
 class Member:
-    """One place in the group."""
+    """One slot in a consumer group, filled by a succession of consumers."""
 
     def __init__(
         self,
@@ -95,15 +95,7 @@ class Member:
         consume_from: ConsumeFrom = ConsumeFrom.EARLIEST,
         handle: Handle = accept,
     ) -> None:
-        """Takes the place.
-
-        Args:
-            plan, recorder: Of the worker.
-            number: Of the place, in this worker.
-            ordered: As all of the group.
-            consume_from: Where it begins in a queue in which the group has no offset.
-            handle: What is done with a message.
-        """
+        """Initialize slot `number` of this worker; see `group_consume.consume` for the options."""
         self._plan = plan
         self._recorder = recorder
         self._name = f"member-{plan.index}-{number}"
@@ -116,11 +108,10 @@ class Member:
         self._windows: dict[MessageQueue, ProcessQueue] = {}
 
     async def run(self, settled: asyncio.Event | None, drained: asyncio.Event) -> None:
-        """Lives again and again until `drained`; the last life is a long one.
+        """Run one consumer after another until `drained` is set.
 
-        Args:
-            settled: From when on it stays; None: it never leaves.
-            drained: When to end.
+        Once `settled` is set, the current consumer stays until the end. If `settled` is None, the
+        first consumer never leaves.
         """
         loop = asyncio.get_running_loop()
         while not drained.is_set():
@@ -151,7 +142,7 @@ class Member:
                 session=session_config(self._plan),
             ),
         )
-        # The only seam through which the commits of a push consumer can be seen.
+        # There is no public hook for a push consumer's commits, so replace its offset store.
         queues = consumer.reader._queues
         queues.offsets = NotedOffsets(queues._session, self._recorder, name)
         try:
@@ -170,7 +161,7 @@ class Member:
                 self._revoke(queue, name, "closed")
 
     async def process(self, consumer: AsyncPushConsumer, name: str, delivery: Delivery) -> None:
-        """Does with a message what an application does."""
+        """Process one delivery as an application would, and record it."""
         value = self.note_delivered(name, delivery)
         if self._ordered:
             await self._work_on(delivery)
@@ -179,17 +170,17 @@ class Member:
         consumer.reader.deliveries.finish(delivery)
 
     async def _work_on(self, delivery: Delivery) -> None:
-        """Has a message in hand most of the time, so that two owners at once can be seen."""
+        """Keep a message unacked most of the time, so that concurrent owners are detectable."""
         loop = asyncio.get_running_loop()
         is_slow = loop.time() >= self._slow_at
         await asyncio.sleep(_SLOW_S if is_slow else 0)
-        if delivery.window.dropped:  # the queue moves: nothing but its lock keeps the order
+        if delivery.window.dropped:  # during a rebalance, only the lock preserves order
             await asyncio.sleep(_LAST_WORK_S)
         if is_slow:
             self._slow_at = loop.time() + _QUICK_S
 
     def note_delivered(self, name: str, delivery: Delivery) -> Value:
-        """Writes down that a message came; returns its value."""
+        """Record a delivery, and the queue's assignment if it is new; return the value."""
         message, queue = delivery.message, delivery.window.queue
         value = value_of(message.body)
         place, group = name_of(queue), self._plan.consumers
@@ -212,7 +203,7 @@ class Member:
         return value
 
     def note_done(self, name: str, delivery: Delivery, value: Value, *, is_done: bool) -> None:
-        """Writes down what the application did with it."""
+        """Record the result of processing a delivery."""
         self._recorder.event(
             Done(
                 group=self._plan.consumers,
@@ -225,7 +216,7 @@ class Member:
             )
         )
         self._recorder.counts["deliver-ok"] += 1
-        # A process that may be killed must not have done more than its history says.
+        # Flush before the commit: this process may be killed, and its history must be complete.
         self._recorder.flush()
 
     def _note_revoked(self, name: str) -> None:
@@ -246,5 +237,5 @@ class Member:
 
 
 def name_of(queue: MessageQueue) -> str:
-    """Returns the name of a queue in histories."""
+    """Return the name of a queue in histories."""
     return queue_name(queue.topic, queue.broker_name, queue.queue_id)

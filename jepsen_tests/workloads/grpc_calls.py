@@ -1,4 +1,4 @@
-"""Calls as RocketMQ's 5.x clients make them: to one replica, and to another when that is gone."""
+"""gRPC calls in the style of RocketMQ 5.x clients, with failover between replicas."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Response = TypeVar("Response", bound=Message)
 
 
 class Replicas:
-    """Where the replicas take gRPC; each says so itself, and another port when it starts again."""
+    """The replicas' gRPC addresses, queried from each replica because ports change on restart."""
 
     def __init__(self, plan: WorkerPlan) -> None:
         self._plan = plan
@@ -34,7 +34,7 @@ class Replicas:
         self.addresses: dict[str, str] = {}
 
     async def find(self) -> None:
-        """Asks all of them, unless that was done just now."""
+        """Refresh all addresses, unless they were refreshed within `_PAUSE_S`."""
         loop = asyncio.get_running_loop()
         async with self._asking:
             if loop.time() >= self._asked_at + _PAUSE_S:
@@ -42,7 +42,7 @@ class Replicas:
                 self._asked_at = loop.time()
 
     async def close(self) -> None:
-        """Asks nobody any more."""
+        """Close the connections."""
         await self._client.close()
 
     async def _ask(self, replica: str) -> None:
@@ -60,10 +60,9 @@ class Replicas:
 
 
 class Caller:
-    """One client object of a program, with an id of its own."""
+    """One gRPC client with its own client id. Connects on the first call."""
 
     def __init__(self, replicas: Replicas, client_id: str, chance: random.Random) -> None:
-        """Makes a client that is not connected yet."""
         self.client_id = client_id
         self._replicas = replicas
         self._chance = chance
@@ -72,32 +71,32 @@ class Caller:
         self._metadata = {"x-mq-client-id": client_id, "x-mq-language": "PYTHON"}
 
     async def call(
-        self, request: Message, response: type[Response], timeout_s: float
+        self, request: Message, response_type: type[Response], timeout_s: float
     ) -> list[Response]:
-        """Makes the call to which a request belongs, and returns its answers.
+        """Call the method that matches the request's type and return all responses.
 
         Raises:
-            DLedgerError: There was none; whether the call had an effect, `definite` says.
+            DLedgerError: The call failed. `definite` is True if it certainly had no effect.
         """
         method = type(request).__name__.removesuffix("Request")
         connection = await self._connected()
         answers = await connection.call(
             _SERVICE + method, request.SerializeToString(), self._metadata, timeout_s
         )
-        return [response.FromString(answer) for answer in answers]
+        return [response_type.FromString(answer) for answer in answers]
 
-    async def one(self, request: Message, response: type[Response], timeout_s: float) -> Any:
-        """Makes a call that has one answer."""
-        (answer,) = await self.call(request, response, timeout_s)
+    async def one(self, request: Message, response_type: type[Response], timeout_s: float) -> Any:
+        """Call a method that returns exactly one response."""
+        (answer,) = await self.call(request, response_type, timeout_s)
         return answer
 
     def kill(self) -> None:
-        """Is gone without a word."""
+        """Close the connection without notifying the broker, like a crashed client."""
         if self._connection is not None:
             self._connection.close()
 
     async def _connected(self) -> ClientConnection:
-        """Returns the connection; if it broke, one to any replica that takes one."""
+        """Return the connection, reconnecting to a random reachable replica if it was lost."""
         async with self._connecting:
             if self._connection is not None and self._connection.is_usable:
                 return self._connection
@@ -110,4 +109,4 @@ class Caller:
                     continue
                 return self._connection
             await self._replicas.find()
-        raise ConnectFailedError("no replica takes connections")
+        raise ConnectFailedError("no replica accepts gRPC connections")

@@ -1,8 +1,8 @@
-"""Sends and receives by gRPC, as RocketMQ's 5.x clients do them.
+"""gRPC producers and consumers that behave like RocketMQ 5.x clients (workload GRPC).
 
-Senders repeat what they do not know the fate of, with the same message id. Of the receivers some
-leave it to the broker to keep their messages, are slow now and then, and die; others say how long
-they need. What fails comes again.
+Producers retry unacknowledged sends with the same message id. Push consumers rely on the broker to
+renew their leases and are occasionally slow; simple consumers request a fixed invisible duration.
+Both kinds crash periodically. Failed messages are redelivered.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from jepsen_tests.workloads.plan import WorkerPlan
 from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short
 
 _SENDERS: Final = 20
-_ATTEMPTS: Final = 3  # as official clients
+_ATTEMPTS: Final = 3  # as in the official clients
 _REST_S: Final = 0.05
 _PUSH, _SIMPLE = 4, 2
 _BATCH: Final = 16
@@ -38,7 +38,7 @@ _INVISIBLE_S: Final = 10
 _BEAT_S: Final = 5.0
 _FAILS: Final = 0.05
 _SLOW: Final = 0.002
-_SLOW_S: Final = (1.0, 70.0)  # also longer than the first time that a message is out
+_SLOW_S: Final = (1.0, 70.0)  # sometimes longer than the initial lease
 _LIFE_S: Final = (15.0, 40.0)
 _DRAIN_S: Final = 150.0
 
@@ -47,7 +47,7 @@ _DRAIN_S: Final = 150.0
 
 
 async def run_grpc_send(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Sends until told to stop."""
+    """Send until `stopping` is set."""
     replicas = Replicas(plan)
     async with asyncio.TaskGroup() as tasks:
         for number in range(_SENDERS):
@@ -80,7 +80,7 @@ async def _send_all(plan: WorkerPlan, recorder: Recorder, caller: Caller, pacer:
 
 
 async def _send(plan: WorkerPlan, caller: Caller, value: int, record: Send) -> None:
-    """Sends a message, several times if need be; the record says what is known of it."""
+    """Send a message with retries, and store the outcome in `record`."""
     message = pb.Message(topic=pb.Resource(name=plan.topic), body=body_of(value, plan.body_bytes))
     properties = message.system_properties
     properties.message_id = f"{value:032X}"
@@ -101,14 +101,14 @@ async def _send(plan: WorkerPlan, caller: Caller, value: int, record: Send) -> N
             record.status, record.error = "ok", ""
             return
         record.error = f"{answer.status.code} {answer.status.message}"[:120]
-        record.status = "info"  # a status does not say whether it may still take effect
+        record.status = "info"  # an error status does not rule out a later commit
 
 
 # --- receiving ------------------------------------------------------------------------------------
 
 
 async def run_grpc_consume(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Members receive until told to stop, and then until everything is done with."""
+    """Consume until `stopping` is set, then drain the group."""
     replicas = Replicas(plan)
     info = Group(group=plan.consumers, topics=[plan.topic])
     recorder.event(info)
@@ -137,13 +137,13 @@ async def _wait_drained(plan: WorkerPlan) -> bool:
                 if all([await is_complete(asker, queue) for queue in queues]):
                     return True
             except DLedgerError:
-                pass  # asked again
+                pass  # retry
             await asyncio.sleep(_REST_S)
     return False
 
 
 class _Place:
-    """A place in the group, where consumers follow each other."""
+    """One slot in the consumer group, filled by a succession of consumers."""
 
     def __init__(
         self,
@@ -163,7 +163,7 @@ class _Place:
         self._chance = random.Random(f"{plan.seed}-grpc-consume-{number}")
 
     async def run(self, stopping: asyncio.Event, drained: asyncio.Event) -> None:
-        """One life after the other; the last one until everything is done with."""
+        """Run and crash one consumer after another; the last runs until the drain ends."""
         life = 0
         while not drained.is_set():
             life += 1
@@ -173,7 +173,7 @@ class _Place:
             waits = {asyncio.create_task(drained.wait())}
             span_s = None if stopping.is_set() else self._chance.uniform(*_LIFE_S)
             await asyncio.wait({working, *waits}, timeout=span_s, return_when="FIRST_COMPLETED")
-            # A dead consumer says nothing, and what it had has no end.
+            # Simulate a crash: no notification, and unacked messages get no `Done` record.
             working.cancel()
             caller.kill()
             for task in (working, *waits):
@@ -243,7 +243,7 @@ class _Place:
             if await self._end(caller, message, is_failed=is_failed):
                 self._note_done(delivered, is_failed=is_failed)
         except asyncio.CancelledError:
-            # It dies while it says so: the broker may have heard it or not.
+            # Crashed with the ack or nack in flight: the broker may have received it.
             self._note_done(delivered, is_failed=is_failed)
             self._recorder.event(
                 Revoke(
@@ -271,11 +271,11 @@ class _Place:
         self._recorder.counts["done-retry" if is_failed else "done-ok"] += 1
 
     async def _end(self, caller: Caller, message: pb.Message, *, is_failed: bool) -> bool:
-        """Ends a delivery, as often as it takes; says whether it was the consumer's to end."""
-        request, response = self._ending(message, is_failed=is_failed)
+        """Ack or nack a message, with retries; return False if the receipt handle is stale."""
+        request, response_type = self._ending(message, is_failed=is_failed)
         while True:
             try:
-                answer = await caller.one(request, response, self._plan.timeout_s)
+                answer = await caller.one(request, response_type, self._plan.timeout_s)
             except DLedgerError:
                 await asyncio.sleep(_REST_S)
                 continue

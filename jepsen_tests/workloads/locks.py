@@ -1,7 +1,8 @@
-"""W7: several owners contend for the locks of queues (LOCK_BATCH_MQ, UNLOCK_BATCH_MQ).
+"""Clients that contend for queue locks with LOCK_BATCH_MQ and UNLOCK_BATCH_MQ (W7).
 
-Each attempt is one request, so that it has one fate. A search for a legal order grows quickly with
-its length and with operations of unknown outcome: so owners go on to a fresh lock after a while.
+Each operation is a single request without retries, so it has one outcome. The cost of the
+linearizability search grows quickly with the number of operations, especially indeterminate
+operations, so the clients regularly move on to a new lock.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _REST_S = 0.02
 
 
 async def run_locks(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Runs until told to stop."""
+    """Run until `stopping` is set."""
     async with asyncio.TaskGroup() as tasks:
         for number in range(RINGS):
             ring = _Ring(f"{plan.consumers}-locks-{number}", number)
@@ -44,22 +45,22 @@ async def run_locks(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Even
 
 
 class _Ring:
-    """Owners that contend for one lock after the other."""
+    """A sequence of locks that a set of owners contends for, one lock at a time."""
 
     def __init__(self, name: str, place: int) -> None:
         self._name = name
-        self.place = place  # decides the queue
+        self.place = place  # selects the queue
         self._number = 0
         self._operations = 0
         self._unknown = 0
 
     @property
     def group(self) -> str:
-        """The group whose lock they contend for now."""
+        """The consumer group that names the current lock."""
         return f"{self._name}-{self._number}"
 
     def count(self, *, unknown: bool) -> None:
-        """Counts an operation."""
+        """Count an operation, and advance to the next lock when a limit is reached."""
         self._operations += 1
         self._unknown += unknown
         if self._operations >= _OPERATIONS_MAX or self._unknown >= _UNKNOWN_MAX:
@@ -68,7 +69,7 @@ class _Ring:
 
 
 class _Owner:
-    """One client that wants the lock, holds it for a moment, and gives it back."""
+    """A client that repeatedly acquires the lock, holds it briefly and releases it."""
 
     def __init__(
         self, plan: WorkerPlan, recorder: Recorder, ring: _Ring, chance: random.Random
@@ -118,7 +119,7 @@ class _Owner:
         self._note(record)
 
     async def _ask(self, code: RequestCode, group: str, queue: MessageQueue) -> bytes:
-        """Makes one attempt; returns the body of the answer."""
+        """Send one request, without retries, and return the response body."""
         session, broker = self._session, queue.broker_name
         timeout_s = self._plan.timeout_s
         deadline = asyncio.get_running_loop().time() + timeout_s

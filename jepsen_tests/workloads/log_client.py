@@ -1,4 +1,4 @@
-"""W1, the log, through the public client: appends, tail reads, reads of old parts, lengths."""
+"""Log workload (W1) using the public client: appends, tail and old reads, length queries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from jepsen_tests.workloads.pacing import Pacer
 from jepsen_tests.workloads.plan import WorkerPlan
 from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short, status_of
 
-READERS_SHARE = 4  # one reader with a connection of its own for so many processes
+READERS_SHARE = 4  # one in this many processes is a reader with its own connection
 PULL_COUNT = 32
 _LENGTH_SHARE = 0.35
 _OLD_SHARE = 0.1
@@ -27,7 +27,7 @@ _REST_S = 0.02
 
 
 def session_config(plan: WorkerPlan) -> SessionConfig:
-    """Returns short limits: an operation must end before the fault that troubles it does."""
+    """Return session settings whose timeouts are shorter than a fault."""
     return SessionConfig(
         connect_timeout_s=min(0.5, plan.timeout_s),
         request_timeout_s=plan.timeout_s,
@@ -39,8 +39,8 @@ def session_config(plan: WorkerPlan) -> SessionConfig:
 
 
 async def run_log_client(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Runs until told to stop."""
-    # A retry sends the same value again; each operation is one attempt, so that it has one fate.
+    """Run until `stopping` is set."""
+    # Do not retry indeterminate sends, so that each operation has exactly one outcome.
     config = ProducerConfig(
         attempt_timeout_s=plan.timeout_s,
         send_timeout_s=2 * plan.timeout_s,
@@ -111,7 +111,7 @@ class _Appender:
         return record.status == "ok"
 
     async def _append_batch(self) -> bool:
-        """Sends messages that must be stored together or not at all."""
+        """Send an atomic batch."""
         at = self._chance.randrange(len(self._queues))
         process, plan = self._process, self._plan
         values = [process.new_value() for _ in range(self._chance.randint(*_BATCH))]
@@ -138,7 +138,7 @@ class _Appender:
 
 
 class _Reader:
-    """Reads every queue as it grows; now and then an old part again, or asks for the length."""
+    """A process that tails every queue, and sometimes rereads old offsets or queries a length."""
 
     def __init__(
         self,
@@ -185,7 +185,7 @@ class _Reader:
             found = await pull.pull(queue, count_max=PULL_COUNT, timeout_s=0)
         except OffsetOutOfRangeError as error:
             record.status, record.error = "fail", short(error)
-            # Dropped by retention: read on where the queue begins now.
+            # Deleted by retention: continue at the min offset.
             self._positions[queue] = max(position, error.offset_min)
         except DLedgerError as error:
             record.status, record.error = status_of(error), short(error)

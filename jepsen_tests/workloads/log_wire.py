@@ -1,7 +1,7 @@
-"""W1, the log, straight on the wire: any replica is asked for anything, leaders and others alike.
+"""Log workload (W1) using raw remoting requests, sent to leaders and followers alike.
 
-Appends to followers go through their forwarding; lengths are read with the leader's barrier, by way
-of any replica; pulls show what that very replica has applied.
+Followers forward appends to the leader. Length queries go through the leader's read barrier,
+whichever replica receives them. Pulls return the state that the addressed replica has applied.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _REST_S = 0.02
 
 
 async def run_log_wire(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Runs until told to stop."""
+    """Run until `stopping` is set."""
     wire = Wire(plan.replicas, group=plan.group, timeout_s=plan.timeout_s)
     try:
         async with asyncio.TaskGroup() as tasks:
@@ -110,7 +110,7 @@ class _WireProcess:
         key = (broker, queue_id)
         lost = self._wire.connections_lost(self._node)
         if lost != self._lost.setdefault(self._node, lost):
-            # A replica that has restarted may know less for a moment: that is another session.
+            # A restarted replica may briefly have a shorter log, so start a new session.
             self._lost[self._node] = lost
             self._process.crashed()
         start = self._positions.get(key, 0)
@@ -125,7 +125,7 @@ class _WireProcess:
         else:
             record.values = found.values
             if found.offsets or found.offset_max != start:
-                # Else a replica that is behind names the position asked for as the end.
+                # Otherwise the end is unknown: a lagging replica echoes the requested offset.
                 record.end = found.offset_max
             if found.offsets:
                 first = record.first = found.offsets[0]
@@ -133,7 +133,7 @@ class _WireProcess:
                     record.offsets = found.offsets
                 self._positions[key] = max(self._positions.get(key, 0), found.offsets[-1] + 1)
             elif start < found.offset_min:
-                # Dropped by retention: read on where the queue begins now.
+                # Deleted by retention: continue at the min offset.
                 record.out_of_range, record.low = True, found.offset_min
                 self._positions[key] = max(self._positions.get(key, 0), found.offset_min)
         return self._note("read", record)

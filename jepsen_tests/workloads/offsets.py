@@ -1,7 +1,7 @@
-"""Committed offsets as objects of their own: one client commits ever larger ones, others look.
+"""Offset workload: one client commits increasing offsets while others fetch them.
 
-Every group has one committer, as a queue has one owner. So what is committed is the largest that
-was committed, and the checkers can demand that of every look (rules M1 to M3).
+Each consumer group has one committer, just as a queue has one owner. The stored offset is therefore
+a max-register, and every fetch is checked against rules M1 to M3.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _REST_S = 0.02
 
 
 async def run_offsets(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Runs until told to stop."""
+    """Run until `stopping` is set."""
     rate = min(plan.rate, _RATE_MAX) / (GROUPS * (1 + LOOKERS))
     async with asyncio.TaskGroup() as tasks:
         for number in range(GROUPS):
-            # Its groups are nobody else's, and do not consume what they commit.
+            # These groups are private to this workload and commit without consuming.
             group = f"{plan.consumers}-offsets-{number}"
             for place in range(1 + LOOKERS):
                 chance = random.Random(f"{plan.seed}-offsets-{number}-{place}")
@@ -76,7 +76,7 @@ class _OffsetProcess:
         try:
             await client.commit(queue, offset)
         except DLedgerError as error:
-            # Made again until it is answered: an earlier attempt may have been the one that worked.
+            # Indeterminate: commits are retried, and an earlier attempt may have succeeded.
             record.status, record.error = "info", short(error)
         record.ret = now_ns()
         return self._note("commit", record)

@@ -1,4 +1,4 @@
-"""The sending side of W2: messages of one key are sent one after the other, each by one process."""
+"""Producer for ordered keys (W2): each key belongs to one process, which sends sequentially."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _REST_S = 0.02
 
 
 async def run_ordered_send(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Runs until told to stop."""
+    """Run until `stopping` is set."""
     config = ProducerConfig(
         attempt_timeout_s=plan.timeout_s,
         send_timeout_s=_SEND_TIMEOUTS * plan.timeout_s,
-        # What is sent again is recognised: one operation from the first attempt to the last answer.
+        # The broker deduplicates retries, so all attempts form one operation.
         retry_unknown=True,
         session=session_config(plan),
     )

@@ -1,4 +1,4 @@
-"""Keeps a process at its share of the wanted rate, and lets it stop."""
+"""Rate limiting for the processes of a workload."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 
 
 class Pacer:
-    """One for each process: calls of `turn` come at the rate on average, never in a burst."""
+    """Rate limiter for one process, with jittered intervals and no bursts."""
 
     def __init__(self, rate: float, chance: random.Random, stopping: asyncio.Event) -> None:
         self._interval_s = 1.0 / rate if rate > 0 else 0.0
@@ -16,7 +16,7 @@ class Pacer:
         self._due = 0.0
 
     async def turn(self) -> bool:
-        """Waits for the next operation's time; returns whether there shall be one."""
+        """Wait until the next operation is due; return False if the workload is stopping."""
         if self._stopping.is_set():
             return False
         now = asyncio.get_running_loop().time()
@@ -30,7 +30,7 @@ class Pacer:
         return not self._stopping.is_set()
 
     async def rest(self, seconds: float) -> None:
-        """Waits after a failure, but not beyond the end."""
+        """Sleep after a failure, returning early if the workload is stopping."""
         try:
             async with asyncio.timeout(seconds):
                 await self._stopping.wait()

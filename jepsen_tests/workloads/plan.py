@@ -1,4 +1,4 @@
-"""What one client process shall do: handed over as a JSON file, so that it can run on any host."""
+"""The configuration of a worker process, passed to it as a JSON file."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ import msgspec
 
 
 class WorkerPlan(msgspec.Struct, kw_only=True):
-    """One client process.
+    """The configuration of one worker.
 
     Attributes:
-        kind: Which activity: a name in `workloads.worker.ACTIVITIES`.
-        index: Number of the worker; its processes are numbered from `index * 1_000_000`.
-        host: Where it runs, for the report.
-        history: File of its own for what it did and saw.
-        nameserver: As seen from its host.
-        topic: Used by this run only.
-        queue_count: Queues of the topic in each broker group.
-        group: Consumer group of those who read by hand.
-        consumers: Consumer group that shares the queues.
-        retry_max: Of that group: failures after which a message is dead; negative: as it is.
-        replicas: Client address of each replica as seen from its host, by replica id.
-        dial: What to dial in place of which address, where hosts are not real ones.
-        seed: Of every choice it makes.
-        processes: Sequential processes (appenders and readers) it runs.
-        rate: Operations a second that it tries to do, all processes together; 0: as many as go.
-        append_share: Share of appends among the operations.
-        body_bytes: Size of a message's body.
-        timeout_s: After this long an operation ends as `info`.
-        plant: A control: a broken part of the client that a run must find; empty for none.
+        kind: The activity to run: a key of `workloads.worker.ACTIVITIES`.
+        index: The worker's number. Its processes are numbered from `index * 1_000_000`.
+        host: The host that the worker runs on.
+        history: The path of the worker's own history file.
+        nameserver: The nameserver address, as seen from the host.
+        topic: A topic used only by this run.
+        queue_count: The topic's number of queues per broker group.
+        group: The consumer group for explicit pulls.
+        consumers: The consumer group whose members share the queues.
+        retry_max: That group's redeliveries before dead-lettering; negative keeps the default.
+        replicas: The client address of each replica, by replica id.
+        dial: The map from real addresses to proxy addresses, if proxies are used.
+        seed: The seed of all random choices.
+        processes: The number of sequential processes (appenders and readers).
+        rate: The target operations per second of all processes together; 0 is unlimited.
+        append_share: The fraction of operations that are appends.
+        body_bytes: The size of a message body.
+        timeout_s: The time after which an operation is recorded as `info`.
+        plant: The name of a positive control to plant in the client, or "".
     """
 
     kind: str
@@ -54,10 +54,10 @@ class WorkerPlan(msgspec.Struct, kw_only=True):
 
 
 def save_plan(plan: WorkerPlan, path: Path) -> None:
-    """Writes a plan."""
+    """Write a plan to a JSON file."""
     path.write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=2))
 
 
 def load_plan(path: Path) -> WorkerPlan:
-    """Reads a plan."""
+    """Read a plan from a JSON file."""
     return msgspec.json.decode(path.read_bytes(), type=WorkerPlan)

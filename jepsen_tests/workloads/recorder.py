@@ -1,4 +1,4 @@
-"""Counts and writes what the processes of one worker do."""
+"""Recording and counting of one worker's operations."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ now_ns = time.monotonic_ns
 
 
 class Process:
-    """One sequential process. It gets a new number after an operation of unknown outcome."""
+    """A sequential process in Jepsen's sense, renumbered after each indeterminate operation."""
 
     __slots__ = ("_recorder", "_sequence", "number")
 
@@ -27,18 +27,18 @@ class Process:
         self.number = recorder.new_number()
 
     def new_value(self) -> int:
-        """Returns a value that no other append of the run writes."""
+        """Return a value that is unique within the run."""
         self._sequence += 1
         return make_value(self.number, self._sequence)
 
     def crashed(self) -> None:
-        """Notes that an operation ended as `info`."""
+        """Take a new process number after an indeterminate (`info`) operation."""
         self.number = self._recorder.new_number()
         self._sequence = 0
 
 
 class Recorder:
-    """One history file with its counters. For one event loop."""
+    """One history file and its counters. Use from a single event loop."""
 
     def __init__(self, path: Path, index: int, replicas: Mapping[str, str]) -> None:
         self._writer = HistoryWriter(path)
@@ -47,21 +47,21 @@ class Recorder:
         self.counts: Counter[str] = Counter()
 
     def new_number(self) -> int:
-        """Returns a process number that nobody had."""
+        """Return an unused process number."""
         self._next_number += 1
         return self._next_number
 
     def note(self, kind: str, status: Status, record: Record) -> None:
-        """Writes an operation."""
+        """Write an operation and count it by kind and status."""
         self.counts[f"{kind}-{status}"] += 1
         self._writer.write(record)
 
     def event(self, record: Record) -> None:
-        """Writes something that is not an operation."""
+        """Write a record without counting it."""
         self._writer.write(record)
 
     def node_of(self, offset_message_id: str) -> str:
-        """Returns which replica stored a message, as its offset id tells."""
+        """Return the replica that stored a message, decoded from its offset message id."""
         raw = offset_message_id[:8]
         try:
             ip = ".".join(str(part) for part in bytes.fromhex(raw))
@@ -70,19 +70,19 @@ class Recorder:
         return self._names.get(ip, ip)
 
     def flush(self) -> None:
-        """Hands all lines to the operating system."""
+        """Flush buffered records to the operating system."""
         self._writer.flush()
 
     def close(self) -> None:
-        """Ends the file."""
+        """Close the history file."""
         self._writer.close()
 
 
 def status_of(error: BaseException) -> Status:
-    """Returns what is known of an operation that ended with an error."""
+    """Return `fail` for a definite error, otherwise `info`."""
     return "fail" if isinstance(error, DLedgerError) and error.definite else "info"
 
 
 def short(error: BaseException) -> str:
-    """Returns an error's text, cut to what a person reads."""
+    """Return an error's type and message, truncated for the history."""
     return f"{type(error).__name__}: {error}"[:_ERROR_CHARACTERS]

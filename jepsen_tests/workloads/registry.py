@@ -1,4 +1,4 @@
-"""Workloads by name: which client processes each needs, and what a run of it is promised."""
+"""Workload definitions: the workers of each workload and the guarantees to check."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CHECK_AFTER_S = 2.0
 
 
 class Stage(Enum):
-    """When a client process is told to stop; all of one stage have ended before the next."""
+    """The point at which a worker is stopped. Each stage finishes before the next starts."""
 
     LOAD = "with the load"
     SETTLE = "when all is healed: it waits for what has to happen by itself"
@@ -22,17 +22,17 @@ class Stage(Enum):
 
 @dataclass(frozen=True)
 class Workload:
-    """One workload.
+    """The definition of a workload.
 
     Attributes:
-        workers: Activity of each client process; each runs on a host of its own.
-        rate_max: More operations a second than this are not tried.
-        acks_min_per_s: Fewer acknowledged operations prove nothing.
-        foreign: Works on a cluster that the harness does not control.
-        settings: Of the brokers, beside the harness's own.
-        promises: Fields of `Meta`: what such brokers promise beyond what every broker does.
-        retry_max: Of the consumer group, see `WorkerPlan`.
-        mortal: Activities whose process is killed and started anew during the load.
+        workers: The activity of each worker; each worker runs on its own host.
+        rate_max: The upper limit on operations per second.
+        acks_min_per_s: The acknowledgement rate below which the verdict is `unknown`.
+        supports_external: Whether it can run on a cluster that the harness does not control.
+        settings: Additional broker settings.
+        promises: `Meta` fields for the guarantees that depend on those settings.
+        retry_max: See `WorkerPlan`.
+        killable: The activities whose workers are killed and replaced during the load.
     """
 
     name: str
@@ -75,7 +75,7 @@ WORKLOADS: Mapping[str, Workload] = {
         ),
         Workload(
             "W4",
-            "transactions: committed, rolled back, or left for the producer to be asked",
+            "transactions: committed, rolled back, or resolved by a check-back",
             ("transact", "group-consume"),
             rate_max=500,
             acks_min_per_s=20,
@@ -143,17 +143,19 @@ _STAGES: Mapping[str, Stage] = {
 
 
 def stage_of(kind: str) -> Stage:
-    """Returns when the processes of an activity end."""
+    """Return the stage at which the workers of an activity are stopped."""
     return _STAGES.get(kind, Stage.LOAD)
 
 
 def find_workload(name: str) -> Workload:
-    """Returns a workload.
+    """Return the workload with this name, ignoring case.
 
     Raises:
-        HarnessError: There is none of this name.
+        HarnessError: The name is unknown.
     """
     found = WORKLOADS.get(name.upper())
     if found is None:
-        raise HarnessError(f"no workload {name.upper()}; there are {', '.join(WORKLOADS)}")
+        raise HarnessError(
+            f"unknown workload {name.upper()}: expected one of {', '.join(WORKLOADS)}"
+        )
     return found

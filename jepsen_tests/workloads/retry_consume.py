@@ -1,4 +1,4 @@
-"""The reading side of W6: members that fail at random, and the dead letters read at the end."""
+"""Consumers that fail at random, and the reader of their dead-letter queue (W6)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _DELAY_S = (0.1, 1.5)
 
 
 async def run_retry_consume(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Two members of which a quarter of all deliveries fails; some messages always fail."""
+    """Run two members that fail a quarter of all deliveries, and some messages every time."""
     handling = _Failing(plan)
     config = AdminConfig(session=session_config(plan))
     async with AsyncAdmin(nameserver=plan.nameserver, config=config) as admin:
@@ -46,7 +46,7 @@ async def run_retry_consume(plan: WorkerPlan, recorder: Recorder, stopping: asyn
 
 
 class _Failing:
-    """Fails as often as it should, and knows which messages have to come again or are dead."""
+    """A randomly failing handler that tracks the messages whose last delivery failed."""
 
     def __init__(self, plan: WorkerPlan) -> None:
         self._seed = plan.seed
@@ -66,7 +66,7 @@ class _Failing:
 
 
 class _DeadLetters:
-    """Reads the group's dead letters, each once, and writes them down."""
+    """Incremental reader that records the group's dead letters in the history."""
 
     def __init__(self, plan: WorkerPlan, recorder: Recorder, admin: AsyncAdmin) -> None:
         self._plan = plan

@@ -1,4 +1,4 @@
-"""The first act of every run: the topic and the consumer group."""
+"""The setup step of a run, which creates the topic and the consumer groups."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from jepsen_tests.workloads.recorder import Recorder
 
 
 async def run_setup(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Creates what the workload needs; raises `DLedgerError` if it cannot."""
+    """Create the topic and consumer groups; raise `DLedgerError` on failure."""
     async with AsyncAdmin(nameserver=plan.nameserver) as admin:
         await admin.create_topic(plan.topic, queue_count=plan.queue_count)
         await admin.create_group(GroupConfig(name=plan.group))

@@ -1,7 +1,7 @@
-"""Changes a topic while others send to it and a group reads it, so that nothing may be lost.
+"""Resizing and re-creation of a topic under load, such that no message may be lost.
 
-Whoever sends does so within `sending`, which waits while the topic is not there. It is deleted only
-when the group has consumed all that it holds.
+Producers send inside `TopicChanges.sending`, which blocks while the topic is being re-created. The
+topic is deleted only after the consumer group has consumed all its messages.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from dledger.model import MessageQueue
 
 QUEUES_MAX = 9
 _RETRY_S = 0.1
-_CONSUMED_S = 12.0  # a deletion that would have to wait longer is left out
+_CONSUMED_S = 12.0  # skip a deletion if the group takes longer than this to catch up
 
 
 class TopicChanges:
-    """One topic in one broker group.
+    """Generator of random changes to one topic in one broker group.
 
     Attributes:
-        queue_count: Queues to send to.
+        queue_count: The current number of writable queues.
     """
 
     def __init__(
@@ -48,12 +48,12 @@ class TopicChanges:
         self._sending = 0
 
     async def introduce(self) -> None:
-        """Lets the group know the topic, which exists: from now on all of it is owed to it."""
+        """Commit offset 0 in every queue, so that the group must receive all messages."""
         for queue in await self._admin.queues(self._topic):
             await self._admin.set_committed(self._group, queue, 0)
 
     def queues(self) -> list[MessageQueue]:
-        """Returns the queues to send to, which routes may not show yet."""
+        """Return the writable queues, which may not be in the routes yet."""
         return [
             MessageQueue(self._topic, self._broker_name, number)
             for number in range(self.queue_count)
@@ -61,7 +61,7 @@ class TopicChanges:
 
     @asynccontextmanager
     async def sending(self) -> AsyncIterator[list[MessageQueue]]:
-        """Keeps the topic there during the block, which gets its queues."""
+        """Prevent the topic's deletion during the block, and yield its queues."""
         while not self._is_there.is_set():
             await self._is_there.wait()
         self._sending += 1
@@ -71,7 +71,7 @@ class TopicChanges:
             self._sending -= 1
 
     async def change(self) -> str:
-        """Makes a change by chance, until it is certain; returns which."""
+        """Make a random change, retrying until it succeeds, and return its name."""
         if self._chance.random() < 0.5:
             queue_count = self._chance.randint(1, QUEUES_MAX)
             kind = "grow" if queue_count > self.queue_count else "shrink"
@@ -80,7 +80,7 @@ class TopicChanges:
         return "create-again" if await self._create_again() else "leave"
 
     async def resize(self, queue_count: int) -> None:
-        """Gives the topic so many queues; creates it if need be."""
+        """Set the topic's queue count, creating the topic if necessary."""
         await _certainly(lambda: self._admin.create_topic(self._topic, queue_count=queue_count))
         self.queue_count = queue_count
 
@@ -96,7 +96,7 @@ class TopicChanges:
             self._is_there.set()
 
     async def _is_consumed(self) -> bool:
-        """Waits until the group has consumed everything; False if that takes too long."""
+        """Wait until the group has no lag; return False on timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _CONSUMED_S
         while loop.time() < deadline:
@@ -104,7 +104,7 @@ class TopicChanges:
                 if not self._sending and await self._lag() == 0:
                     return True
             except DLedgerError:
-                pass  # asked again
+                pass  # retry
             await asyncio.sleep(_RETRY_S)
         return False
 

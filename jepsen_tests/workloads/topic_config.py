@@ -1,7 +1,7 @@
-"""W7: several processes change and read the configuration of topics, a register each.
+"""Concurrent reads and writes of topic configurations, each checked as a register (W7).
 
-The admin client repeats a write whose answer is missing, so it may take effect more than once while
-the call lasts. The history has it once for each such attempt.
+The admin client retries a write that gets no response, so one call may take effect several times.
+The history contains one record for each such attempt.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from jepsen_tests.workloads.recorder import Process, Recorder, now_ns, short
 
 TOPICS = 6
 PROCESSES = 3
-_RATE_PER_TOPIC = 4.0  # each is searched for a legal order
+_RATE_PER_TOPIC = 4.0  # low, because each topic needs a linearizability search
 _WRITES = 0.5
 _REST_S = 0.2
 
 
 async def run_topic_config(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Creates its topics, then runs until told to stop."""
+    """Create the topics, then run until `stopping` is set."""
     async with AsyncAdmin(nameserver=plan.nameserver) as admin:
         for number in range(TOPICS):
             await admin.create_topic(_name(plan, number), queue_count=1)
@@ -49,19 +49,19 @@ def _name(plan: WorkerPlan, number: int) -> str:
 
 
 class _Versions:
-    """Numbers that no other write of the run uses; 0 is what topics begin with."""
+    """A source of unique version numbers; 0 is the initial value of every topic."""
 
     def __init__(self) -> None:
         self._last = 0
 
     def next(self) -> int:
-        """Returns a new one."""
+        """Return an unused version number."""
         self._last += 1
         return self._last
 
 
 class _CountingAdmin(AsyncAdmin):
-    """Counts the attempts at changes that may have had an effect and were not answered."""
+    """An admin client that counts its indeterminate attempts."""
 
     doubts = 0
 
@@ -70,9 +70,9 @@ class _CountingAdmin(AsyncAdmin):
 
 
 class _ConfigProcess:
-    """Writes a version into a topic's flags, or reads it back.
+    """A process that writes a version number to a topic's flags or reads it back.
 
-    Each is a client of its own: so one may believe in another leader than the others.
+    Each process has its own client, so processes may disagree about the leader.
     """
 
     def __init__(
@@ -107,10 +107,10 @@ class _ConfigProcess:
         try:
             await self._admin.update_topic(msgspec.structs.replace(config, topic_flags=version))
         except DLedgerError as error:
-            # Made again until it is answered: an earlier attempt may have been the one that worked.
+            # Indeterminate: writes are retried, and an earlier attempt may have succeeded.
             record.status, record.error = "info", short(error)
         is_ok = self._note(record)
-        # The last attempt is the one that was noted, also if it is in doubt itself.
+        # The last attempt is already recorded, even if it was indeterminate too.
         for _ in range(self._admin.doubts if is_ok else self._admin.doubts - 1):
             number = self._recorder.new_number()
             self._recorder.event(msgspec.structs.replace(record, process=number))
@@ -120,7 +120,7 @@ class _ConfigProcess:
         record = self._record("read", [])
         try:
             found = await self._admin.topic(self._name)
-            # With several broker groups a change is not one act for all: one group is looked at.
+            # A change is not atomic across broker groups, so always read the same group.
             record.result = found[min(found)].topic_flags
         except DLedgerError as error:
             record.status, record.error = "fail", short(error)

@@ -1,4 +1,4 @@
-"""W4: transactions, of which some end as their producer says and some only when it is asked."""
+"""Transaction workload (W4): transactions resolved by the producer or by a check-back."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _PAUSE_S = 0.1
 
 
 async def run_transact(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.Event) -> None:
-    """Runs until told to stop, then until every transaction has ended.
+    """Run until `stopping` is set, then until every transaction is resolved.
 
     Raises:
-        HarnessError: Some transaction was left, and nobody asked for it in time.
+        HarnessError: The broker's check-backs did not complete in time.
     """
     desk = _Desk(plan, recorder)
     config = ProducerConfig(
@@ -54,19 +54,19 @@ async def run_transact(plan: WorkerPlan, recorder: Recorder, stopping: asyncio.E
 
 
 class _Desk:
-    """The local side of all transactions: each one's fate follows from its value."""
+    """The producer side of all transactions. Each outcome is derived from the value."""
 
     def __init__(self, plan: WorkerPlan, recorder: Recorder) -> None:
         self._plan = plan
         self._recorder = recorder
-        self._left: dict[Value, SendResult] = {}  # nothing was said to the broker
-        self._unsettled: dict[Value, SendResult] = {}  # nobody knows whether the broker heard
+        self._left: dict[Value, SendResult] = {}  # no decision sent
+        self._unsettled: dict[Value, SendResult] = {}  # the decision is indeterminate
         self._answered: set[Value] = set()
         self._asked_at = 0.0
         self._checker = Process(recorder)
 
     def fate(self, value: Value) -> tuple[TransactionState, bool]:
-        """Returns how a transaction ends, and whether that is said only when asked."""
+        """Return a transaction's outcome, and whether it is withheld until a check-back."""
         chance = random.Random(f"{self._plan.seed}-{value}")
         kind = chance.random()
         is_left = kind >= _COMMITTED + _ROLLED_BACK
@@ -76,7 +76,7 @@ class _Desk:
     async def work(
         self, producer: AsyncTransactionProducer, chance: random.Random, pacer: Pacer
     ) -> None:
-        """One process: a transaction after the other."""
+        """Run transactions sequentially, as one process."""
         process = Process(self._recorder)
         while await pacer.turn():
             if not await self._one(producer, chance, process):
@@ -111,7 +111,7 @@ class _Desk:
             return True
         await self._finish(producer, process, value, half, state)
         if value not in self._unsettled and chance.random() < _CONTRADICTS:
-            # Must be refused: whether it is, the history tells.
+            # Send the opposite decision. The checker verifies that it is rejected.
             other = {TransactionState.COMMIT, TransactionState.ROLLBACK} - {state}
             await self._finish(producer, process, value, half, other.pop())
             self._unsettled.pop(value, None)
@@ -157,7 +157,7 @@ class _Desk:
             process.crashed()
 
     async def check(self, message: ReceivedMessage) -> TransactionState:
-        """Answers the broker; at the first question, it sometimes does not know yet."""
+        """Respond to a check-back; the first response is sometimes UNKNOWN."""
         value = value_of(message.body)
         now = now_ns()
         self._asked_at = asyncio.get_running_loop().time()
@@ -169,12 +169,12 @@ class _Desk:
             self._answered.add(value)
             return TransactionState.UNKNOWN
         self._answered.add(value)
-        # Whether the broker takes the answer is not told: it asks again if it does not.
+        # Indeterminate: check-back responses are one-way. The broker retries if one is lost.
         self._note_end(self._checker, value, state, now, is_ended=False, is_answer=True)
         return state
 
     async def settle(self, producer: AsyncTransactionProducer) -> None:
-        """Waits until the broker has asked for all that was left, then makes sure of every end."""
+        """Wait for all outstanding check-backs, then resend every unconfirmed decision."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _SETTLE_S
         while True:
@@ -183,8 +183,12 @@ class _Desk:
             if not never and now - self._asked_at >= _QUIET_S:
                 break
             if now >= deadline:
-                what = f"{len(never)} were never asked for" if never else "questions do not end"
-                raise HarnessError(f"of {len(self._left)} transactions left, {what}")
+                what = (
+                    f"{len(never)} never got a check-back"
+                    if never
+                    else ("check-backs keep arriving")
+                )
+                raise HarnessError(f"of {len(self._left)} transactions left unresolved, {what}")
             await asyncio.sleep(_PAUSE_S)
         process = Process(self._recorder)
         for value, half in {**self._left, **self._unsettled}.items():

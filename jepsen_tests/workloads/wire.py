@@ -1,4 +1,4 @@
-"""Single requests straight on the wire, to the replica of one's choice."""
+"""Raw remoting requests addressed to a specific replica."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _PULL_ANSWERS = (
 
 
 class Pulled(NamedTuple):
-    """The answer to a pull: values with their offsets, and the queue's bounds."""
+    """A pull response: the values, their offsets, and the queue's bounds."""
 
     offsets: list[int]
     values: list[Value]
@@ -32,7 +32,7 @@ class Pulled(NamedTuple):
 
 
 class Wire:
-    """Requests by hand. Every method raises `DLedgerError` as the remoting client does."""
+    """A client without routing or retries. Methods raise `DLedgerError` on failure."""
 
     def __init__(self, replicas: Mapping[str, str], *, group: str, timeout_s: float) -> None:
         self.replicas = dict(replicas)
@@ -45,17 +45,17 @@ class Wire:
         )
 
     def connections_lost(self, node: str) -> int:
-        """Returns how often the connection to a replica was lost: it may be another one since."""
+        """Return the number of lost connections to a replica; each may indicate a restart."""
         return self._lost[self.replicas[node]]
 
     async def close(self) -> None:
-        """Disconnects."""
+        """Close all connections."""
         await self._client.close()
 
     async def send(
         self, node: str, broker: str, topic: str, queue_id: int, body: bytes, *, forward: bool
     ) -> tuple[int, str]:
-        """Appends a message; returns its queue offset and offset message id."""
+        """Append a message and return its queue offset and offset message id."""
         header: dict[str, object] = {
             "a": "jepsen", "b": topic, "c": AUTO_CREATE_TOPIC, "d": 4, "e": queue_id, "f": 0,
             "g": 0, "h": 0, "i": "", "j": 0, "k": "false", "m": "false", "n": broker,
@@ -71,7 +71,7 @@ class Wire:
         return int(answer.ext["queueOffset"]), answer.ext["msgId"]
 
     async def length(self, node: str, topic: str, queue_id: int) -> int:
-        """Returns the offset of a queue's next message, confirmed by a majority."""
+        """Return the offset of a queue's next message, confirmed by a majority."""
         header = {"topic": topic, "queueId": queue_id}
         address = self.replicas[node]
         answer = await self._client.request(
@@ -82,7 +82,7 @@ class Wire:
         return int(answer.ext["offset"])
 
     async def pull(self, node: str, topic: str, queue_id: int, start: int, count: int) -> Pulled:
-        """Reads what this very replica has applied; it may not have another one answer."""
+        """Pull from this replica's applied state, with forwarding disabled."""
         header = PullMessageHeader(
             consumer_group=self._group,
             topic=topic,

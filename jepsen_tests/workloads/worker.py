@@ -1,7 +1,7 @@
-"""One client process: `python -P -m jepsen_tests.workloads.worker PLAN.json`.
+"""Worker process entry point: `python -P -m jepsen_tests.workloads.worker PLAN.json`.
 
-Prints `ready`, then a JSON object of counters twice a second; ends in order when its standard input
-is closed or on SIGTERM. Exit codes: 0 done, 1 failed (one line on standard error).
+Prints `ready`, then a JSON object of counters twice per second. Stops gracefully when stdin is
+closed or on SIGTERM. Exits with 0 on success, or with 1 and an error message on stderr.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ _REPORT_S = 0.5
 
 
 def main() -> int:
-    """Runs the worker of this process; returns the exit code."""
+    """Run the worker and return its exit code."""
     plan = load_plan(Path(sys.argv[1]))
     redirect_dialing(plan.dial)
     gc.set_threshold(50_000, 20, 20)
@@ -94,7 +94,7 @@ async def _run(plan: WorkerPlan) -> None:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stopping.set)
-    loop.add_signal_handler(signal.SIGINT, lambda: None)  # the harness decides when we end
+    loop.add_signal_handler(signal.SIGINT, lambda: None)  # only the harness stops a worker
     listener = asyncio.create_task(_watch_input(stopping))
     reporter = asyncio.create_task(_report(recorder))
     _say("ready")
