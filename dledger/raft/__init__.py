@@ -1,4 +1,4 @@
-"""The replicated log: pysyncobj behind one adapter."""
+"""The replicated log: Raft consensus, built on pysyncobj."""
 
 import _socket
 import socket
@@ -9,6 +9,6 @@ from dledger.raft.transport import TcpTransport, TransportConfig
 
 __all__ = ["RaftConfig", "RaftNode", "TcpTransport", "TransportConfig"]
 
-# Importing pysyncobj 0.3.17 replaces `socket.inet_ntop` of the whole process, on every platform,
-# with one that works on Windows only (`pysyncobj/win_inet_pton.py`, its last line). Put it back.
+# Importing pysyncobj 0.3.17 replaces `socket.inet_ntop` on every platform with a Windows-only
+# version (last line of `pysyncobj/win_inet_pton.py`). Restore the original.
 socket.inet_ntop = _socket.inet_ntop

@@ -1,11 +1,11 @@
-"""Changes that are not answered before the followers have applied them, too.
+"""Barriers that delay a response until the followers have applied a change.
 
-Followers answer clients from their own state, and normally apply a little later than the leader.
-That does no harm to messages. But a new user would be refused there, and a deleted one let in.
+Followers serve clients from their own state and normally apply slightly later than the leader. That
+is harmless for messages, but a follower would deny a new user or admit a deleted one.
 
-Durability does not depend on this, so a barrier never fails. A follower that misses a deadline is
-not waited for again until it has applied what it missed: one that is far behind, or of a release
-that does not report what it has applied, delays one change and no more.
+Durability does not depend on a barrier, so a barrier never fails. A follower that misses a deadline
+is skipped until it has applied the missed index. A lagging follower, or an old release that does
+not report its applied index, therefore delays only one change.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class _Barrier:
 
 
 class ApplyBarriers:
-    """Who waits on a leader for its followers, in the order of the log."""
+    """A leader's pending apply barriers, in log order."""
 
     def __init__(self) -> None:
         self._waiting: deque[_Barrier] = deque()
@@ -35,18 +35,18 @@ class ApplyBarriers:
         return len(self._waiting)
 
     def add(self, index: int, deadline: float) -> asyncio.Future[None]:
-        """Returns what is done when the followers have applied the index, or at the deadline."""
+        """Return a future that completes when the followers apply `index`, or at the deadline."""
         barrier = _Barrier(index, deadline, asyncio.get_running_loop().create_future())
         self._waiting.append(barrier)
         return barrier.passed
 
     def paused(self, seconds: float) -> None:
-        """Does not hold time against followers in which the leader did not run."""
+        """Extend the deadlines by the time during which the leader did not run."""
         for barrier in self._waiting:
             barrier.deadline += seconds
 
     def release(self, followers: Sequence[Progress], now: float) -> None:
-        """Lets go whoever need not wait for these followers any longer."""
+        """Complete the barriers that have expired or that all given followers have passed."""
         while self._waiting:
             first = self._waiting[0]
             behind = [each for each in followers if each.missed <= each.applied < first.index]
@@ -57,7 +57,7 @@ class ApplyBarriers:
             self._release_first()
 
     def release_all(self) -> None:
-        """Lets everybody go: followers do not report to this replica any more."""
+        """Complete all barriers, because this replica is no longer the leader."""
         while self._waiting:
             self._release_first()
 

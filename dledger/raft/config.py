@@ -9,32 +9,33 @@ from dledger.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class RaftConfig:
-    """Timing and limits. The defaults suit replicas within a few milliseconds of each other.
+    """Raft timeouts and limits. The defaults suit replicas a few milliseconds apart.
 
     Attributes:
-        heartbeat_ms: Interval of the leader's heartbeats.
-        commit_notice_ms: The leader tells followers about a commit after this time, if no new
-            entries have told them before.
-        apply_delay_ms: A follower collects committed entries for this long and applies them
-            together. So does a leader with messages that nobody waits to read.
-        spare_delay_ms: Followers that a commit does not need get new entries at this interval,
-            together. 0: each at once.
-        spare_patience_ms: All followers get entries at once when a commit takes longer than this.
-        election_timeout_min_ms: A follower that hears nothing from the leader stands for election
-            after a random time of at least this, or within 60 ms when the connection closes.
-        election_timeout_max_ms: … and at most this.
-        check_quorum_ms: A leader steps down if no majority has answered for this long.
-        reset_election_max_ms: When the connection to the leader closes, a follower asks for votes
-            after a random time of at most this.
-        proposal_timeout_ms: A write that no majority has confirmed after this time ends with an
-            unknown outcome.
-        retransmit_ms: Entries are sent again to a follower that made no progress for this long.
-        entry_bytes_max: Largest log entry.
-        append_bytes_max: Entries that are sent in one message, unless a single one is larger.
-        window_bytes: Entries that are sent to a follower before it has confirmed them.
-        pending_bytes_max: Entries that the leader has proposed and not committed; more are refused.
-        apply_bytes_max: Entries that are applied in one turn of the event loop.
-        apply_count_max: The same as a number of entries.
+        heartbeat_ms: Interval between the leader's heartbeats.
+        commit_notice_ms: The leader broadcasts a new commit index after this time, unless new
+            entries have already carried it.
+        apply_delay_ms: How long a follower collects committed entries to apply them in one batch.
+            The leader does the same with messages that no consumer is waiting for.
+        spare_delay_ms: Interval at which followers outside the quorum receive new entries. 0 sends
+            every entry immediately.
+        spare_patience_ms: If a commit takes longer than this, all followers receive entries
+            immediately.
+        election_timeout_min_ms: Lower bound of the random time without contact from the leader
+            after which a follower starts an election.
+        election_timeout_max_ms: Upper bound of that time.
+        check_quorum_ms: The leader steps down if no majority has responded for this long.
+        reset_election_max_ms: Upper bound of the random delay before an election when the
+            connection to the leader closes.
+        proposal_timeout_ms: A write that is not committed within this time fails with an unknown
+            outcome.
+        retransmit_ms: Entries are resent to a follower that has made no progress for this long.
+        entry_bytes_max: Maximum size of a log entry.
+        append_bytes_max: Maximum bytes of entries per message. A larger entry is sent alone.
+        window_bytes: Maximum unacknowledged bytes per follower.
+        pending_bytes_max: Maximum bytes of uncommitted proposals. Further proposals are rejected.
+        apply_bytes_max: Maximum bytes applied in one event loop iteration.
+        apply_count_max: Maximum entries applied in one event loop iteration.
     """
 
     heartbeat_ms: int = 75

@@ -1,79 +1,52 @@
-"""pysyncobj's `SyncObj` with its defects mended, and nothing of it unpickled.
+"""The Raft state machine of one replica: elections, replication, snapshots and membership.
 
-What stays the library's: roles and terms, granting and counting votes. What is replaced here, each
-by one method, and why (`tests/unit/raft/test_defects.py` shows each defect on the stock library):
+pysyncobj provides roles, terms, and the granting and counting of votes. The engine replaces the
+rest of the library and never unpickles anything. Section numbers refer to the Raft paper;
+"dissertation" is Diego Ongaro's "Consensus: Bridging Theory and Practice".
 
-(a) A success reply only ever raises `matchIndex` and `nextIndex` (`_on_success`). The library moves
-    `nextIndex` back and resends what is in flight.
-(b) Entries of an append that the log already holds are skipped; the log is cut only at the first
-    real conflict, never by a heartbeat (`_append`). The library cuts on every append, also
-    entries that are acknowledged or applied.
-(c) The commit index of an append counts only as far as this log is known to match the leader's
+Six rules correct defects of pysyncobj 0.3.17. `tests/unit/raft/test_defects.py` reproduces each
+defect on the unmodified library.
+
+(a) A success response only raises `match_index` and `next_index` (`_on_success`). The library
+    moves `next_index` back and resends the entries in flight.
+(b) A follower skips entries that it already has, and truncates its log only at the first real
+    conflict (`_append`). The library truncates on every append, even acknowledged or applied
+    entries.
+(c) A follower advances its commit index only as far as its log is known to match the leader's
     (`_clamped_commit`).
-(d) After a mismatch the follower names the first index that may differ and the leader resends at
-    once (`_mismatch_hint`, `_on_append_response`). The library goes back one index a heartbeat.
-(e) Every reply carries the term and is dropped when it is not the current one (`_is_current`).
-(f) An append without `prevLogIdx` (a snapshot piece of the library) is refused (`_append`).
+(d) After a mismatch the follower reports the first index that may conflict, and the leader resends
+    immediately (`_mismatch_hint`). The library goes back one index per heartbeat.
+(e) Every response carries a term, and a response from an earlier term is dropped (`_is_current`).
+(f) Snapshot pieces never advance the commit index. An append without `prevLogIdx`, which is how
+    the library sends them, is ignored (`_append`).
 
-Durability: a follower confirms an entry when it is durable here; the leader counts a confirmation
-only as far as its own log is durable, because the library always counts the leader itself.
+Durability. A follower acknowledges an entry only when it is durable. The leader sends entries
+before it has synced them, and counts an acknowledgement only up to its own durable index, because
+the quorum always includes the leader. No replica applies an entry before it is durable locally.
 
-Also here: a bounded window to each follower instead of the library's unbounded sends. What a
-majority decides is in `quorum`, pre-vote and the transfer of leadership in `elections`, what
-becomes of committed entries in `applying`, who gets entries later in `spares`. pysyncobj is pinned
-exactly; `check_upstream` fails loudly if a private member that we rely on is gone.
+Flow control. The bytes in flight to each follower are limited to `window_bytes`. Followers outside
+the quorum may receive entries late (`replication.DeferredFollowers`).
 
-Every call from outside sees one time, that of its beginning: however long it is held up in the
-middle, it does not decide one half by one time and the other half by another.
+Elections. A replica wins a pre-vote before it increments its term. Learners never campaign, but
+they do respond to vote requests: a learner may not know yet that it was promoted. The candidate
+counts only the voters of its own configuration.
 
-Who counts: the engine's view of the group's configuration.
+Snapshots. A follower that needs compacted entries receives a snapshot in pieces, followed by the
+first entry of the leader's log. It installs both atomically: its log then starts with that entry,
+at the same physical offset, and its state is at the snapshot's applied index. The rest of the log
+follows as ordinary appends. The leader's first entry is always committed. A follower discards its
+log only if it lacks that entry; then its entries from that index on were never committed, and the
+snapshot covers the earlier ones.
 
-The library knows `otherNodes`, which count, and `readonlyNodes`, which do not. Voters are made the
-one and learners the other whenever the configuration changes.
+Membership. The latest configuration in the log is in effect, committed or not. The leader is always
+a voter of its own configuration, because it transfers leadership before it is removed. A replica
+that is being removed never receives the entry that removes it, so it can still be elected if that
+entry is not committed.
 
-A leader is always a voter of its own configuration: it hands the leadership over before it is
-removed. A replica that is being removed gets no entries any more from the moment the change is in
-the leader's log, so it never holds the configuration that excludes it, and remains able to be
-elected should the change not be committed.
-
-What a leader may conclude from its followers' answers: commits, read barriers, its own office.
-
-Only voters count, and the leader counts itself.
-
-How a replica comes to lead: pre-vote, election, and leadership handed over on request.
-
-A replica answers whoever asks for its vote: that it is asked means that somebody counts it, and a
-learner may not have heard yet that it was promoted. Who counts an answer looks at its own
-configuration. A learner never asks.
-
-Granting votes and counting them stays the library's. Added here: a pre-vote before the term may
-rise, whose answers count only while the leader stays silent; and a `timeout_now` that is obeyed
-only if it comes from the leader of this very term.
-
-Followers that need entries which the leader no longer holds: a snapshot, then ordinary appends.
-
-The leader sends a snapshot of its state in pieces, a few at a time, and at the end the first entry
-of its log. The follower installs both at once: its log begins with that entry, at the same
-physical offset, and its state is that of the snapshot's applied index. It then gets the rest of the
-log as ordinary appends and applies what lies behind the snapshot.
-
-Rule (f): nothing of this moves the follower's commit index but the installation itself, and that
-only to an entry that is committed: the first of the leader's log always is.
-
-Dropping the follower's log is safe because it happens only when the leader's first entry, which is
-committed, is not in it (`_on_snapshot_end`): whatever the follower holds from that index on was
-never committed, and what it holds before is part of the snapshot. Before a leader sends a snapshot
-it therefore asks whether its first entry is there (`_probe_first_index`).
-
-Applying committed entries, in turns that leave the loop its time for everything else.
-
-After a reboot there may be millions of them, and nobody is served before the leader has applied
-its own. Replicas that share its machine (`dledger up`, a test) would take the processors from it,
-so they let it go ahead.
-
-Some proposals are answered as soon as they are committed (`RaftNode.propose`). If nobody waits for
-their effects, the leader applies several of them together, as its followers do: a transaction of
-the state costs far more than a small entry in it.
+Applying. Committed entries are applied in time-limited batches, so that a backlog of millions after
+a reboot does not block the event loop. Followers delay applying to form larger batches, since a
+state transaction costs far more than a small entry. The leader does the same for proposals that
+completed at commit time (`RaftNode.propose`).
 """
 
 from __future__ import annotations
@@ -120,19 +93,24 @@ from dledger.raft.replication import (
 
 logger = logging.getLogger(__name__)
 
-NO_OP_BYTES = 64  # room that a no-op record needs at most
-_ECHOED_KEYS = ("term", "session", "round")  # what an answer says of the append that it answers
+NO_OP_BYTES = 64  # upper bound on the size of a no-op record
+_ECHOED_KEYS = ("term", "session", "round")  # fields that a response copies from its request
 
-APPLY_BATCH_S: Final = 0.025  # a third of a heartbeat
-# So many in any case: on a busy machine a turn is long whatever it does.
+APPLY_BATCH_S: Final = 0.025  # target duration of an apply batch: a third of a heartbeat
+# Smallest batch limit. On an overloaded machine even a small batch misses the target duration.
 APPLY_COUNT_MIN: Final = 512
-# A leader that is so far behind does not serve yet.
+# A leader with this many unapplied entries is assumed not to be serving yet.
 APPLY_BACKLOG_HIGH: Final = 10_000
-_YIELD_FACTOR: Final = 3
+_YIELD_FACTOR: Final = 3  # a yielding follower pauses for this multiple of its last batch
 
 
 class Engine(SyncObjAdapter):
-    """Consensus."""
+    """Raft consensus for one replica.
+
+    The node drives the engine through `tick` and `receive`. The engine owns no thread, socket or
+    timer. The standard Raft state (`current_term`, `commit_index`, ...) is declared in the base
+    class.
+    """
 
     # --- Start-up ---------------------------------------------------------------------------------
 
@@ -146,7 +124,7 @@ class Engine(SyncObjAdapter):
         clock: Clock,
         random: random_module.Random,
     ) -> None:
-        # Set before the library's constructor, which already calls some of our overrides.
+        # The library's constructor calls overridden methods, so initialize their state first.
         self._config = config
         self._log = log
         self._host = host
@@ -154,44 +132,42 @@ class Engine(SyncObjAdapter):
         self._time = Moment(clock.monotonic())
         self._random = random
         self._progress: dict[str, Progress] = {}
-        self._matched_index = 0  # entries up to here match those of the leader of `_matched_term`
+        self._matched_index = 0  # the log matches the leader of `_matched_term` up to here
         self._matched_term = 0
-        self._ack: dict[str, Any] | None = None  # the confirmation owed to the leader
+        self._ack: dict[str, Any] | None = None  # the last accepted append, to acknowledge
         self._last_ack = 0.0
-        self._rejected: Refusal | None = None  # the leader's next entries do not fit on this disk
+        self._rejected: Refusal | None = None  # the append that did not fit on disk
         self._last_leader_contact = float("-inf")
         self._round = 0
         self._pre_votes: set[str] | None = None
-        # Answers to an earlier life of this process carry lower numbers.
+        # Start from the clock, so that responses meant for a previous process do not match.
         self._pre_vote_round = int(self._time.now * 1000)
-        self._pre_vote_end = 0.0  # answers to it count until then, unless it is asked no more
+        self._pre_vote_end = 0.0  # a pre-vote after this time starts a new round
         self._membership = membership
-        self._peers: dict[str, Peer] = {}  # of all
-        self._targets: dict[str, Peer] = {}  # current
+        self._peers: dict[str, Peer] = {}  # members of any configuration that may take effect
+        self._targets: dict[str, Peer] = {}  # peers in the current configuration
         self._incarnations: dict[str, int] = {}
         self._deferred = Spares(config, self._voters_outside_quorum)
         self._announced_commit_index = 0
-        self._commit_broadcast_at = float(
-            "inf"
-        )  # when followers are told of a commit, if nothing else does
+        self._commit_broadcast_at = float("inf")
         self._outgoing: dict[str, OutgoingSnapshot] = {}
         self._incoming: IncomingSnapshot | None = None
         self._apply_batch_sizer = ApplyBatchSizer(config.apply_count_max)
-        self._apply_at = 0.0
-        self._apply_by = float("inf")
+        self._apply_at = 0.0  # earliest next batch while yielding to the leader
+        self._apply_by = float("inf")  # deadline of the leader's deferred entries
         self._is_applying = False
-        self._leader_unapplied = 0
-        self._apply_barrier_index = 0
+        self._leader_unapplied = 0  # the apply backlog that the leader last reported
+        self._apply_barrier_index = 0  # followers apply up to here now, and report it
         self._freeze_time()
         super().__init__(replica_id, config, log, host.send)
         self._members_changed()
 
     def restore(self, applied_index: int, catch_up_index: int = 0) -> None:
-        """Starts from the state machine's durable applied index; nothing is applied twice.
+        """Resume from the state machine's durable applied index, so no entry is applied twice.
 
         Args:
-            applied_index: Of the state machine.
-            catch_up_index: How far the state machine may be ahead of the log.
+            applied_index: The last index that the state machine has applied.
+            catch_up_index: The highest index at which the state may be ahead of the log.
         """
         applied = max(1, applied_index)
         invariant(
@@ -201,14 +177,14 @@ class Engine(SyncObjAdapter):
             last_index=self._log.last_index,
         )
         self.last_applied = applied
-        # After the installation of a snapshot the log follows until it has reached the state; what
-        # it holds before that is committed.
+        # After a snapshot installation the state can be ahead of the log. Every entry up to the
+        # applied index is committed.
         self.commit_index = min(applied, self._log.last_index)
 
     # --- Inputs from the node ---------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Runs timeouts, the commit rule, application and sending once."""
+        """Run the timeouts, advance the commit index, apply entries and send heartbeats."""
         self._freeze_time()
         if self.role == LEADER:
             self._commit()
@@ -225,7 +201,7 @@ class Engine(SyncObjAdapter):
             self._broadcast_commit_if_idle()
 
     def receive(self, peer_id: str, message: dict[str, Any]) -> None:
-        """Handles one message of a peer."""
+        """Handle a message from a peer. Ignore unknown peers."""
         self._freeze_time()
         peer = self._peers.get(peer_id)
         if peer is not None:
@@ -250,12 +226,14 @@ class Engine(SyncObjAdapter):
         elif type_ == "timeout_now":
             self._on_timeout_now(node, message)
         elif type_ == "request_vote" or (type_ == "response_vote" and self._is_voter(node)):
+            # The library enforces one durable vote per term and the election restriction (section
+            # 5.4.1). It would count any vote, so those of non-voters are filtered out.
             self._on_vote_message(node, message)
             self._host.state_changed()
             self._host.wake()
 
     def propose(self, command: Any) -> int:
-        """Appends a command as leader and returns its index. The room was reserved before."""
+        """Append a command as leader and return its index. The caller reserves the log space."""
         self._freeze_time()
         invariant(self.role == LEADER, "only a leader may propose")
         index, offset = self._log.last_index + 1, self._log.offset_end
@@ -263,12 +241,12 @@ class Engine(SyncObjAdapter):
         self._log.request_sync()
         self._deferred.proposed(index, self._log.offset_end - offset, self._time.now)
         self._send_to_all()
-        self._commit_broadcast_at = float("inf")  # the entry has carried the commit index
+        self._commit_broadcast_at = float("inf")  # the append carried the commit index
         self._host.wake_within(self._deferred.deadline() - self._time.now)
         return index
 
     def durable_changed(self) -> None:
-        """The own log became durable further: confirm to the leader, or count confirmations."""
+        """Handle an advance of the durable index: recount the quorum, or acknowledge entries."""
         self._freeze_time()
         if self.role == LEADER:
             for peer in self._targets.values():
@@ -281,7 +259,7 @@ class Engine(SyncObjAdapter):
                 self._apply_soon()
 
     def peer_up(self, peer_id: str) -> None:
-        """A peer can be reached; sending restarts from what it has confirmed."""
+        """Mark a peer as connected. A leader resumes sending after the last acknowledged entry."""
         self._freeze_time()
         peer = self._peers.get(peer_id)
         if peer is None:
@@ -292,7 +270,11 @@ class Engine(SyncObjAdapter):
             self._send_to(peer)
 
     def peer_down(self, peer_id: str, *, reset: bool) -> None:
-        """A peer cannot be reached. If it was the leader and its process died, do not wait."""
+        """Mark a peer as disconnected.
+
+        If the leader's connection was reset, its process has probably died, so campaign without
+        waiting for the election timeout.
+        """
         self._freeze_time()
         if peer_id in self._peers:
             self.connected_peers.discard(self._peers[peer_id])
@@ -304,10 +286,10 @@ class Engine(SyncObjAdapter):
             )
 
     def paused(self, seconds: float) -> None:
-        """Takes note that this replica did not run for so long: then others were not silent.
+        """Extend the timeouts by the time during which this process did not run.
 
-        What they sent meanwhile is yet to be read, or, if all stood still, yet to be sent. Who is
-        really gone is missed as soon as without the pause, counted in time that this replica ran.
+        The peers' messages are still unread, or unsent if the whole machine was paused, so their
+        silence proves nothing. Failures are thus detected in running time, not in elapsed time.
         """
         self._freeze_time()
         self._last_leader_contact = min(self._last_leader_contact + seconds, self._time.now)
@@ -317,7 +299,7 @@ class Engine(SyncObjAdapter):
             heard[peer] = min(heard[peer] + seconds, self._time.now)
 
     def next_deadline(self) -> float:
-        """Returns the monotonic time of the next thing to do without a message."""
+        """Return the monotonic time at which the next timeout is due."""
         if self.role == LEADER:
             heartbeat_at = self.heartbeat_deadline
             return min(
@@ -326,43 +308,47 @@ class Engine(SyncObjAdapter):
         return self.election_deadline if self._can_campaign() else float("inf")
 
     def _freeze_time(self) -> None:
-        """Begins a call from outside: all of it sees this time."""
+        """Read the clock once for the current call into the engine.
+
+        All decisions of the call use this time, so they stay consistent even if the process is
+        suspended halfway.
+        """
         self._time.now = self._clock.monotonic()
-        if engine_clock.get() is not self._time:  # which is cheaper than setting it
+        if engine_clock.get() is not self._time:  # reading is cheaper than setting
             engine_clock.set(self._time)
 
     # --- Status -----------------------------------------------------------------------------------
 
     def raft_leader_id(self) -> str | None:
-        """Returns the known leader, which may be this replica."""
+        """Return the ID of the known leader, which may be this replica, or None."""
         leader = self.leader
         return None if leader is None else str(leader.id)
 
     def has_leader(self) -> bool:
-        """Whether this replica leads, or has heard from its leader as lately as it should have."""
+        """Return whether this replica leads or heard from a leader within the election timeout."""
         silent_ms = (self._time.now - self._last_leader_contact) * 1000
         return bool(self.role == LEADER or silent_ms < self._config.election_timeout_max_ms)
 
     def no_op_applied(self) -> bool:
-        """Whether everything committed before this leader's term is applied."""
+        """Return whether the leader has applied its no-op, and thus all earlier terms' entries."""
         no_op = self.no_op_index
         return no_op is not None and self.last_applied >= no_op
 
     def last_index(self) -> int:
-        """Returns the end of the log."""
+        """Return the index of the last log entry."""
         return self._log.last_index
 
     def unapplied(self) -> int:
-        """Returns how many committed entries are yet to be applied here."""
+        """Return the number of committed entries that are not applied yet."""
         return self.commit_index - self.last_applied
 
     def confirmed_index(self, peer_id: str) -> int:
-        """Returns, on a leader, up to where a peer has confirmed the log."""
+        """Return the highest index that a peer has acknowledged. Leader only."""
         progress = self._progress.get(peer_id)
         return 0 if progress is None else progress.acked
 
     def peer_progress(self) -> dict[str, dict[str, int]]:
-        """Returns, on a leader, how far each follower is."""
+        """Return the replication progress of each follower. Leader only."""
         return {
             peer_id: {
                 "match_index": self.match_index.get(peer, 0),
@@ -375,7 +361,7 @@ class Engine(SyncObjAdapter):
         }
 
     def _snapshot_progress(self, peer_id: str) -> dict[str, int]:
-        """Returns which snapshot is on its way to a follower, and how much of it is there."""
+        """Return the index and acknowledged bytes of the snapshot being sent to a follower."""
         outgoing = self._outgoing.get(peer_id)
         if outgoing is None:
             return {"snapshot_index": 0, "snapshot_bytes": 0}
@@ -383,7 +369,7 @@ class Engine(SyncObjAdapter):
         return {"snapshot_index": index, "snapshot_bytes": outgoing.confirmed}
 
     def reached_followers(self) -> list[Progress]:
-        """Returns, on a leader, what it knows of the followers that are connected and answer."""
+        """Return the progress of the connected followers that responded recently. Leader only."""
         heard = self.last_response_time
         since = self._time.now - self._config.election_timeout_max_ms / 1000
         return [
@@ -393,10 +379,10 @@ class Engine(SyncObjAdapter):
         ]
 
     def full_replicas(self) -> list[str]:
-        """Returns, on a leader, whose full disks keep the group from storing more; often nobody.
+        """Return the replicas whose full disks prevent a quorum, usually none. Leader only.
 
-        What a leader accepts and no majority has room for stays in its log, uncommitted, and
-        holds up all that follows, also what would make room.
+        An entry that no majority can store stays uncommitted and blocks all later entries,
+        including those that would free space.
         """
         if self._log.is_nearly_full:
             return [self._own_id()]
@@ -418,17 +404,17 @@ class Engine(SyncObjAdapter):
     # --- Elections (Raft paper, section 5.2; pre-vote: dissertation, section 9.6) -----------------
 
     def _can_campaign(self) -> bool:
-        """Whether an election makes sense: learners do not stand, and nobody wins alone."""
+        """Return whether this replica is a voter, and is the only one or connected to another."""
         voters = self.other_voters
         return self._membership.is_voter and (
             not voters or not voters.isdisjoint(self.connected_peers)
         )
 
     def _campaign_if_due(self) -> None:
-        """Holds a pre-vote when the leader has been silent for too long (defect 8).
+        """Start a pre-vote if the election timeout has elapsed.
 
-        Without it a replica that was cut off comes back with a higher term and deposes a healthy
-        leader.
+        Without the pre-vote, a partitioned replica would keep incrementing its term and depose a
+        healthy leader when it rejoins.
         """
         now = self._time.now
         if self.election_deadline >= now or not self._can_campaign():
@@ -436,9 +422,9 @@ class Engine(SyncObjAdapter):
         if not self.other_voters:
             self._become_candidate()
             return
-        # A pre-vote changes nothing, so it may be repeated soon when there is no leader to disturb:
-        # the others may notice a little later that its connection was closed. It stays the same
-        # question meanwhile, or answers that take longer than that would never count.
+        # A pre-vote changes no state, so retry quickly if the leader's connection was reset: the
+        # other voters may notice the reset slightly later. Retries keep the round number; otherwise
+        # responses slower than the retry interval would never count.
         leader_gone = self._last_leader_contact == float("-inf")
         self.election_deadline = now + (
             self._short_delay() if leader_gone else self._election_timeout()
@@ -453,6 +439,9 @@ class Engine(SyncObjAdapter):
         current = self.current_term
         theirs = (message["last_log_term"], message["last_log_index"])
         silence = self._time.now - self._last_leader_contact
+        # Grant only if the candidate's log is at least as up to date (section 5.4.1) and no leader
+        # was heard recently. The second condition keeps a replica that lost only its own link to
+        # the leader from forcing an election. Granting changes no state.
         granted = (
             message["term"] > current
             and theirs >= (self._log.last_term, self._log.last_index)
@@ -480,7 +469,7 @@ class Engine(SyncObjAdapter):
             self._pre_votes is None
             or not self._is_voter(node)
             or message["term"] != self.current_term + 1
-            # An answer to an earlier question says nothing about now; the first release has none.
+            # Ignore stale rounds. The first release does not send a round.
             or message.get("round", 0) not in (0, self._pre_vote_round)
         ):
             return
@@ -492,12 +481,14 @@ class Engine(SyncObjAdapter):
             self._become_candidate()
 
     def _become_candidate(self) -> None:
-        """Enters the next term as a candidate."""
+        """Increment the term, vote for this replica and request votes."""
         self._pre_votes = None
         now = self._time.now
         self.election_deadline = now + self._election_timeout()
         self.leader = None
         self._set_role(CANDIDATE)
+        # Term and vote are durable before any request is sent. Otherwise this replica could
+        # restart, vote again in the same term, and let two leaders be elected.
         self._set_term_and_vote(self.current_term + 1, self._own_id())
         self.votes_granted = 1
         if self.other_voters:
@@ -522,8 +513,8 @@ class Engine(SyncObjAdapter):
             self._log.reserve(NO_OP_BYTES)
             self._membership.store_owed()
         except DiskFullError as error:
-            # Without room for the no-op of the term this replica could never commit anything.
-            logger.warning("will not lead: %s", error)
+            # A leader that cannot write the no-op of its term could never commit anything.
+            logger.warning("cannot become leader: %s", error)
             self._set_role(FOLLOWER)
             return
         now = self._time.now
@@ -540,13 +531,14 @@ class Engine(SyncObjAdapter):
         self._host.state_changed()
 
     def _accept_leader(self, node: Peer, term: int) -> None:
-        """Accepts the sender as leader of its term and restarts the election timeout."""
+        """Follow the sender as the leader of `term` and reset the election timeout."""
         now = self._time.now
         self._last_leader_contact = now
-        self._pre_votes = None  # gathered because it was silent
+        self._pre_votes = None  # the leader is alive, so the pre-votes are void
         if term > self.current_term:
             self._set_term_and_vote(term, None)
         else:
+            # Election Safety: a term has at most one leader.
             invariant(
                 self.role != LEADER,
                 "two leaders in one term",
@@ -559,13 +551,14 @@ class Engine(SyncObjAdapter):
         self.leader = node
         self._set_role(FOLLOWER)
         if self._matched_term != term:
+            # A match with the previous leader's log says nothing about the new leader's log.
             self._matched_term = term
             self._matched_index = 0
         if changed:
             self._host.state_changed()
 
     def _step_down(self, term: int) -> None:
-        """Enters a later term as a follower without a leader."""
+        """Move to a higher term as a follower with no known leader (section 5.1)."""
         self._set_term_and_vote(term, None)
         self._set_role(FOLLOWER)
         self.leader = None
@@ -573,12 +566,16 @@ class Engine(SyncObjAdapter):
         self._host.state_changed()
 
     def _check_quorum(self) -> None:
-        """Gives the office up when no majority has answered for a while: another may lead."""
+        """Step down if no majority has responded within `check_quorum_ms`.
+
+        A partitioned leader may already have been replaced. Stepping down sends its clients to look
+        for the new leader (dissertation, section 6.2).
+        """
         heard = self.last_response_time
         deadline = self._time.now - self._config.check_quorum_ms / 1000
         if not self._is_majority(sum(heard[peer] > deadline for peer in self.other_voters)):
             logger.info(
-                "stepping down, no majority has answered for %d ms", self._config.check_quorum_ms
+                "stepping down: no response from a majority for %d ms", self._config.check_quorum_ms
             )
             self._set_role(FOLLOWER)
             self.leader = None
@@ -600,7 +597,7 @@ class Engine(SyncObjAdapter):
     # --- Leadership transfer (dissertation, section 3.10) -----------------------------------------
 
     def is_caught_up(self, peer_id: str) -> bool:
-        """Whether, on a leader, a connected follower has confirmed the whole log."""
+        """Return whether a connected follower has acknowledged the whole log. Leader only."""
         peer, progress = self._targets.get(peer_id), self._progress.get(peer_id)
         return (
             peer is not None
@@ -610,15 +607,15 @@ class Engine(SyncObjAdapter):
         )
 
     def send_timeout_now(self, peer_id: str) -> bool:
-        """Asks a follower to hold an election at once; False if it could not be sent."""
+        """Tell a follower to start an election now. Return False if the message was dropped."""
         message = {"type": "timeout_now", "term": self.current_term}
         return self._host.send(peer_id, message)
 
     def _on_timeout_now(self, node: Peer, message: dict[str, Any]) -> None:
-        """Holds an election without a pre-vote: the leader itself wants to be replaced.
+        """Start an election without a pre-vote, at the leader's request.
 
-        One that was late, or that comes from somebody else, is ignored: it would depose a healthy
-        leader.
+        Obey only the leader of the current term. A delayed request from an earlier term would
+        depose a healthy leader.
         """
         leader = self.leader
         if (
@@ -657,11 +654,11 @@ class Engine(SyncObjAdapter):
             self._send_to(peer)
 
     def _send_to(self, node: Peer) -> bool:
-        """Sends entries as far as the follower's window allows; False if none was due."""
+        """Send entries until the follower's window is full. Return whether any were sent."""
         if node not in self.connected_peers or node.id in self._outgoing:
             return False
         if node.id not in self._targets:
-            return False  # it is being removed
+            return False  # the peer is being removed
         progress = self._progress[node.id]
         last_index = self._deferred.limit(node.id, self._log.last_index)
         sent = False
@@ -677,11 +674,11 @@ class Engine(SyncObjAdapter):
     def _send_append(self, node: Peer, progress: Progress, *, entries: bool) -> bool:
         log = self._log
         if self.next_index[node] <= log.first_index and log.first_index > 1:
-            # What it needs next was dropped here meanwhile.
+            # The entries that the follower needs next have been compacted.
             self._probe_first_index(node)
         next_index = self.next_index[node]
         if not entries and progress.acked >= log.first_index:
-            # A heartbeat names an entry that the follower is known to have, if there is one.
+            # Anchor the heartbeat at an acknowledged entry, so it passes the consistency check.
             next_index = progress.acked + 1
         previous_term = log.term_at(next_index - 1)
         invariant(
@@ -713,14 +710,14 @@ class Engine(SyncObjAdapter):
         return True
 
     def _is_stalled(self, peer_id: str, progress: Progress, now: float) -> bool:
-        """Whether what was sent got lost on the other side (a full disk there, for instance)."""
+        """Return whether the follower seems to have dropped the appends, as on a full disk."""
         silent_ms = (now - progress.last_progress) * 1000
         return silent_ms >= self._config.retransmit_ms and not self._host.buffered_bytes(peer_id)
 
     def _restart_sending(self, node: Peer) -> None:
         progress = self._progress[node.id]
         progress.restart(self._time.now)
-        # What was confirmed but is not yet counted need not be sent again either.
+        # `acked` exceeds `match_index` while the leader's own sync is pending.
         confirmed = max(progress.acked, self.match_index[node])
         if confirmed:
             self.next_index[node] = confirmed + 1
@@ -731,6 +728,8 @@ class Engine(SyncObjAdapter):
         if message["term"] > self.current_term:
             self._step_down(message["term"])
             return
+        # A response from an earlier term may acknowledge entries that were overwritten since. If
+        # this replica was re-elected, counting it could commit an entry without a majority.
         if self.role != LEADER or not self._is_current(message):
             return
         progress = self._progress.get(node.id)
@@ -743,6 +742,8 @@ class Engine(SyncObjAdapter):
         if message["success"]:
             self._on_success(node, progress, message["next_node_idx"] - 1, now)
         elif message["reset"] and message["session"] == progress.session:
+            # After a mismatch the follower rejects every pipelined append. Only the first rejection
+            # rewinds: it starts a new session, which makes the others stale.
             next_index = message["next_node_idx"]
             if next_index <= progress.acked:
                 self._retract_ack(node, progress, next_index)
@@ -758,30 +759,30 @@ class Engine(SyncObjAdapter):
             self._host.wake()
 
     def _is_current(self, message: dict[str, Any]) -> bool:
-        """Whether a reply belongs to this leadership (rule e)."""
+        """Return whether a response belongs to the current term (rule e)."""
         return bool(message["term"] == self.current_term)
 
     def _record_response(self, node: Peer, number: int, now: float) -> None:
-        """Notes that a follower answered this leader."""
+        """Record a follower's response for the quorum check and for read barriers."""
         self.last_response_time[node] = now
         progress = self._progress[node.id]
         progress.round = max(progress.round, number)
 
     def _on_success(self, node: Peer, progress: Progress, index: int, now: float) -> None:
-        """Counts a confirmation; indexes only ever rise (rule a)."""
+        """Record an acknowledgement without ever lowering an index (rule a)."""
         progress.confirmed(index, now)
         self._advance_match_index(node)
         next_index = self.next_index
         next_index[node] = max(next_index[node], index + 1)
 
     def _retract_ack(self, node: Peer, progress: Progress, index: int) -> None:
-        """Counts a follower no more for entries that it says it lacks, though it confirmed them.
+        """Stop counting a follower for entries that it acknowledged and then lost.
 
-        With flush "async" a power cut takes what was confirmed but not on the disk yet. What such
-        an entry was committed by stays committed; what is not yet must not be by a lost copy.
+        With `flush = "async"`, a power failure can lose acknowledged entries. The commit index
+        never decreases, but a lost copy must not help to commit further entries.
         """
         logger.warning(
-            "follower %s lacks what it had confirmed; it is sent again: first=%d last=%d",
+            "follower %s lost acknowledged entries, resending them: first=%d last=%d",
             node.id,
             index,
             progress.acked,
@@ -791,7 +792,11 @@ class Engine(SyncObjAdapter):
         match[node] = min(match[node], index - 1)
 
     def _advance_match_index(self, node: Peer) -> None:
-        """Counts what is durable on the follower *and* here, because the leader counts itself."""
+        """Raise `match_index` to the last entry that is durable on both follower and leader.
+
+        The quorum always includes the leader. Without the leader's durable index as a bound, an
+        entry could be committed while it is durable only on a minority.
+        """
         match = self.match_index
         durable = min(self._progress[node.id].acked, self._log.durable_index)
         if durable > match[node]:
@@ -802,7 +807,7 @@ class Engine(SyncObjAdapter):
     def _on_append(self, node: Peer, message: dict[str, Any]) -> None:
         term = self.current_term
         if message["term"] < term:
-            # A deposed leader learns of the later term and steps down.
+            # Reject with the current term, so that the deposed leader steps down.
             self._send_append_response(
                 node, message, next_index=self._log.last_index + 1, success=False
             )
@@ -813,16 +818,18 @@ class Engine(SyncObjAdapter):
         if self._append(node, message):
             self._advance_commit(self._clamped_commit(message))
             self._ack = {"node": node, **{name: message[name] for name in _ECHOED_KEYS}}
-            # Entries are confirmed when they are durable; a heartbeat, and a leader that has not
-            # heard from us for the time of one, is answered at once.
+            # New entries are acknowledged by `durable_changed`. Respond now to a heartbeat, or if
+            # the last response is a heartbeat interval old: a slow sync must not look like a
+            # failure.
             silent_ms = (self._time.now - self._last_ack) * 1000
             if not message["payload"] or silent_ms >= self._config.heartbeat_ms:
                 self._send_ack()
 
     def _append(self, node: Peer, message: dict[str, Any]) -> bool:
-        """Adds the entries of an append; False if it was refused or dropped. Rules (b), (d), (f).
+        """Write the entries of an append, without acknowledging them (rules b, d and f).
 
-        Nothing is confirmed here.
+        Returns:
+            False if the append was rejected or dropped.
         """
         log = self._log
         previous = message.get("prevLogIdx")
@@ -831,15 +838,16 @@ class Engine(SyncObjAdapter):
         refusal = self._rejected
         if refusal is not None and self._has_space_for(refusal):
             self._rejected = None
-            # A snapshot may have come meanwhile, or another leader, who lacks them.
+            # Space is available again, so request the dropped entries, unless a snapshot has
+            # covered them or a new leader, which may not have them, has taken over.
             if refusal.term == message["term"] and refusal.first > log.first_index:
                 self._send_append_response(
                     node, message, next_index=refusal.first, success=False, reset=True
                 )
                 return False
         if previous > log.last_index or log.term_at(previous) != message["prevLogTerm"]:
-            # What follows entries that found no room comes again with them, once there is some.
-            # Asked for at once, all of it would come again and again, as fast as the network can.
+            # The consistency check failed. If the gap is due to a full disk, do not request a
+            # resend: the leader would resend the same entries in a tight loop.
             is_awaited = self._rejected is not None and self._rejected.covers(message)
             next_index = self._mismatch_hint(previous)
             self._send_append_response(
@@ -848,18 +856,22 @@ class Engine(SyncObjAdapter):
             return False
         entries = log.decode_records(memoryview(message["payload"])) if message["payload"] else ()
         check_sequence(entries, previous, message["term"])
+        # A delayed or duplicated append must not truncate entries that were acknowledged since.
         fresh = self._entries_to_write(entries)
         if fresh:
             size_bytes = sum(len(entry.record) for entry in fresh)
             try:
+                # Reserve before truncating, so that a full log disk leaves the log unchanged.
                 log.reserve(size_bytes)
                 if fresh[0].index <= log.last_index:
                     self._truncate_log(fresh[0].index)
                     self._truncate_configurations(fresh[0].index)
+                # Save membership changes before the entries: start-up does not scan the log.
                 self._membership.store_owed()
                 self._append_configurations(fresh)
             except DiskFullError as error:
-                # Not confirmed, so the leader will send it again; the others may go on.
+                # Do not acknowledge. The leader resends later, and the other replicas can still
+                # commit.
                 logger.warning("entries from the leader not stored: %s", error)
                 self._rejected = Refusal(
                     term=message["term"],
@@ -872,11 +884,12 @@ class Engine(SyncObjAdapter):
             self._rejected = None
             log.append_records(fresh)
             log.request_sync()
+        # Log Matching: the logs agree up to the end of this append, but not necessarily beyond.
         self._matched_index = max(self._matched_index, previous + len(entries))
         return True
 
     def _has_space_for(self, refusal: Refusal) -> bool:
-        """Whether what was refused fits now; looks once in the time of a heartbeat."""
+        """Return whether the rejected entries now fit. Check at most once per heartbeat."""
         if self._time.now < refusal.look_at:
             return False
         refusal.look_at = self._next_space_check()
@@ -890,11 +903,14 @@ class Engine(SyncObjAdapter):
         return self._time.now + self._config.heartbeat_ms / 1000
 
     def _entries_to_write(self, entries: Sequence[Any]) -> Sequence[Any]:
-        """Returns the entries from the first that the log does not hold (rule b)."""
+        """Return the entries starting at the first one that the log lacks (rule b)."""
         return entries_not_held(self._log, entries)
 
     def _truncate_log(self, index: int) -> None:
-        """Removes a tail that conflicts with the leader's log."""
+        """Delete the entries from `index` on, which conflict with the leader's log.
+
+        By Leader Completeness, a committed entry never conflicts with a leader's log.
+        """
         invariant(
             index > self.commit_index and index > self.last_applied,
             "a committed entry would be truncated",
@@ -910,11 +926,15 @@ class Engine(SyncObjAdapter):
         self._log.truncate_from(index)
 
     def _mismatch_hint(self, previous: int) -> int:
-        """Returns the index from which the leader should send (rule d)."""
+        """Return the index from which the leader should resend (rule d)."""
         return first_doubtful(self._log, previous, self.commit_index)
 
     def _clamped_commit(self, message: dict[str, Any]) -> int:
-        """Returns how much of the leader's commit index this log is known to hold (rule c)."""
+        """Return the leader's commit index, limited to the matched prefix of the log (rule c).
+
+        Beyond that prefix the log may hold stale entries from a deposed leader. Committing them
+        would apply different commands than the leader did at the same indexes.
+        """
         return int(min(message["commit_index"], self._matched_index))
 
     def _advance_commit(self, index: int) -> None:
@@ -925,8 +945,9 @@ class Engine(SyncObjAdapter):
             self._apply_soon()
 
     def _send_ack(self) -> None:
-        """Tells the leader how much of its log is durable here."""
+        """Acknowledge the entries that both match the leader's log and are durable."""
         ack = self._ack
+        # If the leader has changed during the sync, the matched prefix is no longer the sender's.
         if ack is None or self.leader != ack["node"]:
             return
         self._last_ack = self._time.now
@@ -959,11 +980,11 @@ class Engine(SyncObjAdapter):
         self._host.send(node.id, answer)
 
     def _echoed_round(self, message: dict[str, Any]) -> int:
-        """Returns the number of a leader's broadcast, for the answer to it; 0 if it says nothing.
+        """Return the heartbeat round to put in a response, or 0 for a request of an earlier term.
 
-        An answer carries the term of now, and may be late: an installation takes its time. The
-        first releases count their rounds from 0 whenever they are started, and would take the
-        number of an earlier life, in an earlier term, for one of this.
+        A response carries the current term even if it is late, as after a snapshot installation.
+        Old releases restart their rounds at 0 with each process, so they could mistake a round from
+        an earlier term for a current one and serve a stale read.
         """
         is_of_now = message["term"] == self.current_term
         return int(message["round"]) if is_of_now else 0
@@ -971,44 +992,46 @@ class Engine(SyncObjAdapter):
     # --- Commitment (section 5.4.2) ---------------------------------------------------------------
 
     def _is_majority(self, others: int) -> bool:
-        """Whether so many of the other voters decide, together with this one."""
+        """Return whether this replica and `others` other voters form a majority."""
         return bool((others + 1) * 2 > len(self.other_voters) + 1)
 
     def can_commit(self) -> bool:
-        """Whether a leader's next tick will find something to commit."""
+        """Return whether the next tick would advance the commit index. Leader only."""
         return self._committable() > self.commit_index
 
     def _commit(self) -> None:
-        """Commits what a majority has confirmed."""
+        """Advance the commit index to the highest entry that a majority has stored."""
         self.commit_index = max(self.commit_index, self._committable())
 
     def _committable(self) -> int:
-        """Returns up to where the log may be committed now; 0 if nothing is to be concluded.
+        """Return the highest index that may be committed now, or 0.
 
-        Never by counting confirmations of an earlier term's entry, which the next leader may still
-        replace: such entries are committed with the first of this term, however many there are.
+        Only entries of the current term are committed by counting replicas. An entry of an earlier
+        term can still be overwritten even if a majority stores it (figure 8). Such entries are
+        committed indirectly, with the leader's no-op.
         """
         match = self.match_index
         confirmed = [match[peer] for peer in self.other_voters]
         if confirmed:
             confirmed.sort(reverse=True)
+            # The leader counts as one vote, so a quorum needs half the voters, rounded down.
             index = int(confirmed[(len(confirmed) + 1) // 2 - 1])
         else:
             index = self._log.durable_index
-        return index if index >= self.no_op_index else 0
+        return index if index >= self.no_op_index else 0  # type: ignore[operator]
 
     def _voters_outside_quorum(self) -> list[str]:
-        """Returns the voters beyond a majority, of those that have confirmed most; see `spares`."""
+        """Return the voters that remain when the most up-to-date ones form a majority."""
         if any(progress.is_full for progress in self._progress.values()):
             return []
         voters = sorted(self.voter_ids(), key=lambda voter: -self._progress[voter].acked)
         return voters[(len(self.other_voters) + 1) // 2 :]
 
     def _broadcast_commit_if_idle(self) -> None:
-        """Broadcasts a new commit index when for a while no entries came that carry it.
+        """Broadcast a new commit index if no append has carried it within `commit_notice_ms`.
 
-        At once, it would cost all replicas a message and an answer just when the leader answers
-        the producer, who often sends again soon.
+        An immediate broadcast would cost a round trip to every follower just when the leader is
+        responding to the producer, whose next request usually carries the index anyway.
         """
         commit = self.commit_index
         if commit <= self._announced_commit_index or commit < self._log.last_index:
@@ -1025,19 +1048,22 @@ class Engine(SyncObjAdapter):
     # --- Read and apply barriers (dissertation, section 6.4) --------------------------------------
 
     def begin_round(self) -> int:
-        """Broadcasts a heartbeat and returns its number, for a read barrier."""
+        """Broadcast a heartbeat and return its round number, for a read barrier."""
         self._freeze_time()
         invariant(self.role == LEADER, "only a leader may broadcast")
         self._broadcast_append()
         return self._round
 
     def round_confirmed(self, number: int) -> bool:
-        """Whether a majority, this replica included, answered that broadcast or a later one."""
+        """Return whether a majority has responded to the given round or a later one.
+
+        If so, no later leader had been elected when the round began.
+        """
         answers = sum(self._progress[voter].round >= number for voter in self.voter_ids())
         return self._is_majority(answers)
 
     def hurry_followers(self, index: int) -> None:
-        """Asks followers to apply a committed entry at once, for an apply barrier."""
+        """Tell the followers to apply up to a committed index now, for an apply barrier."""
         if index > self._apply_barrier_index:
             self._apply_barrier_index = index
             self.begin_round()
@@ -1045,7 +1071,7 @@ class Engine(SyncObjAdapter):
     # --- Applying committed entries ---------------------------------------------------------------
 
     def apply_up_to(self, index: int) -> None:
-        """Applies what was put off, now; not if this is called by a callback of applying."""
+        """Apply deferred entries up to `index` now. Do nothing if called while applying."""
         while self.last_applied < index and not self._is_applying:
             before = self.last_applied
             self._apply(may_wait=False)
@@ -1053,10 +1079,10 @@ class Engine(SyncObjAdapter):
                 return  # the disk is full
 
     def _apply_soon(self) -> None:
-        """Has a follower apply what is committed.
+        """Schedule a follower to apply its committed entries.
 
-        The leader, and producers, wait for what this replica syncs and confirms, and rarely for
-        what it applies: so that is done a little later, together with what comes meanwhile.
+        The leader and producers wait for a follower's sync, but rarely for it to apply. Unless an
+        apply barrier is waiting, delay applying to form a larger batch.
         """
         if self._apply_barrier_index > self.last_applied:
             self._host.wake()
@@ -1065,14 +1091,14 @@ class Engine(SyncObjAdapter):
 
     def _apply(self, *, may_wait: bool = True) -> None:
         applied = self.last_applied
-        # Never ahead of the own disk: after a power cut the state machine must not know entries
-        # that the log lost.
+        # Never apply beyond the local durable index. After a power failure the state machine would
+        # otherwise contain entries that the log has lost.
         ready = min(self.commit_index, self._log.durable_index)
         if ready <= applied:
             return
         self._is_applying = True
         try:
-            if may_wait and self._host.answer_early(applied, ready):
+            if may_wait and self._host.notify_committed(applied, ready):
                 now = self._time.now
                 self._apply_by = min(self._apply_by, now + self._config.apply_delay_ms / 1000)
                 if now < self._apply_by:
@@ -1102,7 +1128,11 @@ class Engine(SyncObjAdapter):
             self._host.wake()
 
     def _should_yield_to_leader(self) -> bool:
-        """Whether a leader on this machine has so much to apply that it does not serve yet."""
+        """Return whether a leader on the same host is still applying a large backlog.
+
+        No client is served until the leader has finished, so colocated followers (`dledger up`,
+        tests) leave the CPU to it.
+        """
         leader = self.leader
         if self._leader_unapplied < APPLY_BACKLOG_HIGH or leader is None:
             return False
@@ -1118,24 +1148,25 @@ class Engine(SyncObjAdapter):
     # --- Snapshots: leader (section 7) ------------------------------------------------------------
 
     def _probe_first_index(self, node: Peer) -> None:
-        """Asks next whether the follower holds the first entry of this log."""
+        """Make the next append test whether the follower has the first entry of the log."""
         progress = self._progress[node.id]
-        progress.floor_asked = self._log.first_index
+        progress.probed_first_index = self._log.first_index
         self.next_index[node] = self._log.first_index + 1
 
     def _needs_snapshot(self, node: Peer, next_index: int) -> bool:
-        """Whether a follower that asked for this entry must get a snapshot. Begins sending it."""
+        """Start a snapshot transfer if `next_index` was compacted. Return whether one started."""
         first = self._log.first_index
         if next_index > first or first == 1:
             return False
-        if next_index > self._progress[node.id].floor_asked:
-            # Not asked yet, or not answered. One that lacks an earlier first entry lacks this one
-            # as well: under a narrow link the front may move faster than answers come.
+        if next_index > self._progress[node.id].probed_first_index:
+            # Probe first: a follower that has the first entry needs no snapshot. A failed probe of
+            # an earlier first entry also counts, because on a slow link compaction can outpace the
+            # responses.
             self._probe_first_index(node)
             return False
         reader = self._host.open_snapshot()
         if reader is None or reader.applied_index < first:
-            logger.warning("follower %s needs a snapshot, and there is none", node.id)
+            logger.warning("follower %s needs a snapshot, but none is available", node.id)
             if reader is not None:
                 reader.close()
             self._probe_first_index(node)
@@ -1151,16 +1182,16 @@ class Engine(SyncObjAdapter):
         return True
 
     def _pump_snapshot(self, node: Peer, *, heartbeat: bool = False) -> None:
-        """Sends as many pieces as the follower may have on their way."""
+        """Send snapshot pieces until the follower's window is full."""
         outgoing = self._outgoing[node.id]
         now = self._time.now
         if heartbeat:
             silent_ms = (now - outgoing.last_progress) * 1000
             if silent_ms >= self._config.retransmit_ms and not self._host.buffered_bytes(node.id):
-                # Not while the network has not even taken it all: over a slow link the same pieces
-                # would queue up again and again, before any new one.
+                # Retransmit only once the send buffer is empty. On a slow link, duplicates would
+                # otherwise pile up ahead of new pieces.
                 outgoing.restart(now)
-            # Also without anything to send: the follower must hear of its leader.
+            # An empty piece serves as the heartbeat.
             self._send_piece(node, outgoing, outgoing.confirmed, b"")
         while (position := outgoing.next_piece()) is not None:
             if position == outgoing.reader.size_bytes:
@@ -1194,12 +1225,12 @@ class Engine(SyncObjAdapter):
     def _send_end(self, node: Peer, outgoing: OutgoingSnapshot) -> bool:
         first = self._log.first_index
         if first > outgoing.reader.applied_index:
-            # Cannot be: the log keeps what the newest snapshot needs. Begin with a newer one.
+            # Defensive: compaction keeps the entries that the newest snapshot needs. Start over.
             self._drop_outgoing(node.id)
             self._probe_first_index(node)
             return False
         records, _ = self._log.read_records(first, 1)
-        # The newest one that is committed; what comes later is in the log that follows.
+        # Send the latest committed configuration. Later ones follow in the log.
         self._commit_configuration()
         return self._host.send(
             node.id,
@@ -1231,7 +1262,7 @@ class Engine(SyncObjAdapter):
         if outgoing is None or message["applied_index"] != outgoing.reader.applied_index:
             return
         if message["first_index"]:
-            # Installed: the follower's log holds our first entry (of then), durably.
+            # The follower now durably holds the entry that was sent with `snapshot_end`.
             logger.info("snapshot installed: follower=%s", node.id)
             self._drop_outgoing(node.id)
             progress.restart(now)
@@ -1240,7 +1271,7 @@ class Engine(SyncObjAdapter):
             self._host.wake()
             return
         if message["round"] < message["term"] * ROUNDS_PER_TERM:
-            return  # how much it had of one that was sent in an earlier term
+            return  # the position refers to a transfer from an earlier term
         outgoing.advanced(message["position"], now)
         self._pump_snapshot(node)
 
@@ -1260,7 +1291,7 @@ class Engine(SyncObjAdapter):
         try:
             data = message["payload"]
             if self._incoming is None and (message["position"] or not data):
-                # Of one that is installed already, or whose beginning was lost.
+                # The snapshot is already installed, or its first piece was lost.
                 self._send_snapshot_response(node, message, position=0)
                 return
             incoming = self._incoming_snapshot_for(message)
@@ -1291,8 +1322,9 @@ class Engine(SyncObjAdapter):
         [first] = self._log.decode_records(memoryview(message["payload"]))
         log = self._log
         if log.term_at(first.index) == first.term or first.index < log.first_index:
-            # Nothing has to be dropped, or it was already: a snapshot of an earlier leader may have
-            # put the front further. Everything before it is committed, so appends will do.
+            # The log already has the entry, or a previous leader's snapshot has moved the log's
+            # start past it. Keep the log: it may hold acknowledged entries, and appends can
+            # continue it.
             held = max(first.index, log.first_index)
             if log.durable_index >= held:
                 self._drop_incoming()
@@ -1302,6 +1334,8 @@ class Engine(SyncObjAdapter):
         if incoming is None or incoming.installing:
             return
         applied_index, size, crc = incoming.key
+        # Discarding the log is safe only if the snapshot is complete, covers everything before the
+        # new first entry, and does not move the commit index backwards.
         if (
             (applied_index, crc) != (message["applied_index"], message["crc"])
             or incoming.writer.position != size
@@ -1325,9 +1359,10 @@ class Engine(SyncObjAdapter):
         self._host.install_snapshot(incoming.writer, record, done)
 
     def may_install(self, record: bytes) -> bool:
-        """Whether the log still has to give way to one that begins with this record.
+        """Return whether the log should still be replaced by one that starts with `record`.
 
-        Meanwhile another leader may have sent entries.
+        Installation is asynchronous, and another leader may have sent entries in the meantime. If
+        the result is True, the snapshot's configuration has been stored.
         """
         [first] = self._log.decode_records(memoryview(record))
         held = self._log.term_at(first.index) == first.term
@@ -1335,25 +1370,28 @@ class Engine(SyncObjAdapter):
         if held or first.index <= self.commit_index or incoming is None:
             return False
         if incoming.configuration is not None:
-            # Before the log is dropped. It is committed, so it counts whatever comes of this; and
-            # of what this log holds beyond the commit index nothing can be committed any more: a
-            # change of its own would otherwise pass for a committed one behind the new log's front.
+            # Store the configuration before the log is discarded. It is committed, so it is valid
+            # even if the installation fails. This also drops pending configurations, which can no
+            # longer be committed: below the new first index, recovery would take them for
+            # committed.
             self._membership.install(incoming.configuration)
             self._members_changed()
         return True
 
     def installed(self, applied_index: int) -> None:
-        """Takes note that log and state were replaced."""
+        """Reset the indexes after a snapshot has replaced the log and the state."""
         first = self._log.first_index
         invariant(
             first == self._log.last_index <= applied_index,
-            "the log after an installation is not its first entry",
+            "the log must hold exactly one applied entry after a snapshot installation",
             first_index=first,
             last_index=self._log.last_index,
             applied_index=applied_index,
         )
         self.last_applied = applied_index
+        # The commit index never exceeds the log. It advances as the leader sends the rest.
         self.commit_index = first
+        # Do not acknowledge entries of the discarded log.
         self._matched_index = 0
         self._ack = None
 
@@ -1378,18 +1416,18 @@ class Engine(SyncObjAdapter):
             incoming.writer.abort()
 
     def close_snapshots(self) -> None:
-        """Lets go of what is being sent and received."""
+        """Abort all snapshot transfers."""
         self._drop_outgoing()
         self._drop_incoming()
 
     # --- Membership changes (dissertation, chapter 4) ---------------------------------------------
 
     def configuration(self) -> Configuration:
-        """Returns the configuration that counts."""
+        """Return the configuration in effect: the latest one in the log."""
         return self._membership.current
 
     def propose_configuration(self, configuration: Configuration) -> int:
-        """Appends a configuration as leader and returns its index. It counts at once.
+        """Append a configuration as leader and return its index. It takes effect immediately.
 
         Raises:
             ChangeRefusedError: The disk is full. Nothing has changed.
@@ -1400,47 +1438,50 @@ class Engine(SyncObjAdapter):
             self._membership.append(configuration.placed(index, term))
         except DiskFullError as error:
             raise ChangeRefusedError(f"the group was not changed: {error}") from error
-        # Before it is sent: who is removed by it must not get it.
+        # Update the peers first: a removed replica must not receive this entry.
         self._members_changed()
-        placed = self.propose(encode_entry(configuration))
-        invariant(placed == index, "a configuration got another place", index=index)
+        appended_at = self.propose(encode_entry(configuration))
+        invariant(
+            appended_at == index,
+            "the configuration was appended at an unexpected index",
+            index=index,
+        )
         return index
 
     def peers_changed(self) -> None:
-        """Takes note of a peer that the configurations known here do not name yet."""
+        """Refresh the peers after one was admitted or reported a new address."""
         self._freeze_time()
         self._members_changed()
 
     def is_settled(self) -> bool:
-        """Whether no change of the configuration is under way."""
+        """Return whether the current configuration is known to be committed."""
         return self._membership.is_settled
 
     def moved_member(self) -> Member | None:
-        """Returns a member that was reached elsewhere than the configuration says; see `places`."""
+        """Return a member that was reached at a new address, or None. See `peer_addresses`."""
         return self._membership.moved()
 
     def voter_ids(self) -> list[str]:
-        """Returns the other voters."""
+        """Return the IDs of the other voters."""
         return [peer_id for peer_id, peer in self._targets.items() if self._is_voter(peer)]
 
     def connected_voters(self, configuration: Configuration) -> int:
-        """Returns how many voters of a configuration can be reached, this one included."""
+        """Return the number of connected voters in a configuration, including this replica."""
         return len(configuration.voters) - len(self.unreached_voters(configuration))
 
     def unreached_voters(self, configuration: Configuration) -> list[str]:
-        """Returns the voters of a configuration that cannot be reached."""
+        """Return the IDs of the disconnected voters in a configuration."""
         reached = {self._own_id(), *(peer.id for peer in self.connected_peers)}
         return [voter for voter in configuration.voters if voter not in reached]
 
     def _is_voter(self, node: Peer) -> bool:
-        """Whether a peer is a voter."""
         return node in self.other_voters
 
     def _append_configurations(self, entries: Sequence[Any]) -> None:
-        """Takes the configurations among entries that are about to be written.
+        """Store and adopt the configurations among entries that are about to be written.
 
         Raises:
-            DiskFullError: None of them counts.
+            DiskFullError: None of the configurations was adopted.
         """
         found = configurations_in(entries)
         if not found:
@@ -1454,25 +1495,25 @@ class Engine(SyncObjAdapter):
         self._members_changed()
 
     def _truncate_configurations(self, index: int) -> None:
-        """Goes back to the configuration before, if entries from `index` on held a later one."""
+        """Revert to the previous configuration if the current one was truncated from the log."""
         try:
             self._membership.truncated(index)
         finally:
-            self._members_changed()  # it is gone from the log, whether or not that was noted
+            self._members_changed()  # the entry is gone even if saving failed
 
     def _commit_configuration(self) -> None:
-        """Takes note of a configuration that has been committed."""
+        """Mark the pending configuration as committed once the commit index reaches it."""
         if not self._membership.is_settled and self._membership.settle(self.commit_index):
             self._members_changed()
 
     def _members_changed(self) -> None:
-        """Makes what counts what the configuration says."""
+        """Rebuild the peers, voters and learners from the configuration."""
         current, known = self._membership.current, self._membership.peers()
         for peer_id in [peer_id for peer_id in self._peers if peer_id not in known]:
             self._remove_peer(peer_id)
         for peer_id, member in known.items():
             if self._incarnations.get(peer_id) != member.incarnation:
-                self._remove_peer(peer_id)  # somebody else under the same name
+                self._remove_peer(peer_id)  # a new incarnation inherits no progress
                 self._peers[peer_id] = Peer(peer_id)
                 self._incarnations[peer_id] = member.incarnation
         self._peers = {peer_id: self._peers[peer_id] for peer_id in known}
@@ -1482,18 +1523,19 @@ class Engine(SyncObjAdapter):
             if current.has(peer_id, self._incarnations[peer_id])
         }
         voters = set(current.voters)
-        heard = {p for i, p in self._targets.items() if i in voters}
-        self.other_voters = heard | self._replaced_voters(current)
+        voting_peers = {p for i, p in self._targets.items() if i in voters}
+        self.other_voters = voting_peers | self._replaced_voters(current)
         self.learners = {p for i, p in self._targets.items() if i not in voters}
         if self.role == LEADER:
             self._update_progress_map()
         self._host.members_changed()
 
     def _replaced_voters(self, current: Configuration) -> set[Peer]:
-        """Returns stand-ins for voters whose names have another life by now.
+        """Return placeholders for voters whose ID now belongs to a newer incarnation.
 
-        They count until the configuration that removed them is known here, and nobody answers for
-        them. Without them who is far behind could be a majority of fewer, even of itself.
+        A placeholder never responds, but counts towards the quorum size until this replica learns
+        of the removal. Otherwise a lagging replica could form a majority of too few voters, or even
+        alone.
         """
         own = self._own_id()
         gone = {
@@ -1501,7 +1543,7 @@ class Engine(SyncObjAdapter):
             for member in current.members
             if member.is_voter and member.id != own and member.id not in self._targets
         }
-        for peer in gone:  # as a leader
+        for peer in gone:  # the leader's quorum checks look up every voter
             self.next_index.setdefault(peer, self._log.last_index + 1)
             self.match_index.setdefault(peer, 0)
             self.last_response_time.setdefault(peer, float("-inf"))
@@ -1515,7 +1557,7 @@ class Engine(SyncObjAdapter):
             self._stop_sending(peer_id)
 
     def _update_progress_map(self) -> None:
-        """As leader: sends to who is a member now, and to nobody else."""
+        """Track replication progress for exactly the current members. Leader only."""
         for peer_id in [peer_id for peer_id in self._progress if peer_id not in self._targets]:
             self._stop_sending(peer_id)
         now = self._time.now
@@ -1533,14 +1575,14 @@ class Engine(SyncObjAdapter):
 
 
 class ApplyBatchSizer:
-    """How many entries one turn applies: as many as fit into its time."""
+    """Adaptive limit on the entries per apply batch, aiming at `APPLY_BATCH_S`."""
 
     def __init__(self, count_max: int) -> None:
         self.count = self._count_min = min(APPLY_COUNT_MIN, count_max)
         self._count_max = count_max
 
     def took(self, count: int, seconds: float) -> None:
-        """Takes note of how long the last turn was."""
+        """Adjust the limit to the size and duration of the last batch."""
         if seconds > APPLY_BATCH_S:
             self.count = max(self._count_min, int(count * APPLY_BATCH_S / seconds))
         elif count == self.count and seconds < APPLY_BATCH_S / 2:

@@ -1,18 +1,17 @@
-"""The configuration of a group: who belongs to it, and who of them votes. Pure.
+"""Raft membership configurations: the voters and learners of a group. No I/O.
 
-A configuration is a log entry of Raft's own. One replica changes at a time, so that the majorities
-of two neighbouring configurations always share a replica (Ongaro's thesis, chapter 4):
+A configuration is stored as a Raft-internal log entry. Only one replica changes at a time, so the
+majorities of two consecutive configurations always overlap (Ongaro's dissertation, chapter 4):
 
     (not a member) --added--> learner --promoted--> voter
     learner or voter --removed--> (not a member)
 
-Who counts stays as it is when a replica has moved to another address.
+An address change does not affect the voters. A learner receives and acknowledges entries, but does
+not count towards commits or elections.
 
-A learner gets the log and confirms it, but does not count: neither for commits nor in elections.
-
-Each life of a replica has an incarnation, a number that the group never gives out twice. A replica
-that lost its data has forgotten its vote and what it had confirmed; it must not come back under
-the incarnation that made these promises. So it is removed and added again, as somebody else.
+Each added replica gets an incarnation number that the group never reuses. A replica that has lost
+its data has forgotten its vote and its acknowledged entries, so it must not rejoin under the same
+incarnation. It is removed and added again as a new member.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ import msgspec
 from dledger.errors import ChangeRefusedError, InvariantError, RemoteProtocolError
 from dledger.raft.interfaces import Buffer
 
-# Types below 16 are Raft's own; 1 is the no-op, and 0 to 3 have a meaning in the library.
+# Entry types below 16 are reserved for Raft. pysyncobj uses 0 to 3; 1 is the no-op.
 CONFIGURATION_TYPE = 0x04
 MEMBERS_MAX = 9
 ADDRESS_BYTES_MAX = 255
@@ -34,12 +33,12 @@ class Member(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """One replica of a group.
 
     Attributes:
-        id: Its name; that of a replica that was removed may be given again.
-        number: Unique in a configuration, from 0; the broker id of a follower is one more.
-        incarnation: Which life of it; 0 for those the group began with.
-        address: Where clients reach it.
-        raft_address: Where the other replicas reach it.
-        is_voter: Whether it counts; a learner does not.
+        id: The replica's name. The name of a removed replica may be reused.
+        number: Unique within a configuration, from 0. A follower's broker ID is this plus one.
+        incarnation: Distinguishes replicas with the same name; 0 for the initial members.
+        address: The address for clients.
+        raft_address: The address for other replicas.
+        is_voter: False for a learner.
     """
 
     id: str
@@ -51,13 +50,13 @@ class Member(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Who belongs to a group from a log entry on.
+    """The members of a group, in effect from a given log entry.
 
     Attributes:
-        members: In the order of their numbers.
-        next_incarnation: What the next replica to be added gets.
-        index: Of the entry; 0 for the configuration that the group began with.
-        term: Of the entry.
+        members: The members, sorted by number.
+        next_incarnation: The incarnation of the next replica to be added.
+        index: The entry's index; 0 for the initial configuration.
+        term: The entry's term.
     """
 
     members: tuple[Member, ...]
@@ -67,42 +66,42 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """The replicas that count."""
+        """The IDs of the voters."""
         return tuple([member.id for member in self.members if member.is_voter])
 
     @property
     def learners(self) -> tuple[str, ...]:
-        """The replicas that are catching up."""
+        """The IDs of the learners."""
         return tuple([member.id for member in self.members if not member.is_voter])
 
     @property
     def majority(self) -> int:
-        """How many voters decide."""
+        """The number of voters that form a quorum."""
         return len(self.voters) // 2 + 1
 
     def member(self, replica_id: str | None) -> Member | None:
-        """Returns a member, None if it is none."""
+        """Return the member with the given ID, or None."""
         for member in self.members:
             if member.id == replica_id:
                 return member
         return None
 
     def has(self, replica_id: str, incarnation: int) -> bool:
-        """Whether this very life of a replica belongs to the group."""
+        """Return whether this incarnation of a replica is a member."""
         member = self.member(replica_id)
         return member is not None and member.incarnation == incarnation
 
     def was_removed(self, replica_id: str, incarnation: int) -> bool:
-        """Whether a life of a replica is over: it was known and is not a member any more.
+        """Return whether this incarnation was once a member and has been removed.
 
-        One that is not known yet, because this configuration is older than it, was not removed.
+        An incarnation that is newer than this configuration does not count as removed.
         """
         return incarnation < self.next_incarnation and not self.has(replica_id, incarnation)
 
-    # --- changes, one replica each --------------------------------------------------------------
+    # --- Single-member changes ------------------------------------------------------------------
 
     def with_learner(self, replica_id: str, address: str, raft_address: str) -> Configuration:
-        """Returns the configuration with one more learner.
+        """Return a copy with a new learner.
 
         Raises:
             ChangeRefusedError: The name or an address is taken, or the group is full.
@@ -127,10 +126,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return self._with((*self.members, learner), self.next_incarnation + 1)
 
     def with_promoted(self, replica_id: str) -> Configuration:
-        """Returns the configuration in which a learner has become a voter.
+        """Return a copy in which a learner is promoted to voter.
 
         Raises:
-            ChangeRefusedError: It is not a learner.
+            ChangeRefusedError: The replica is not a learner.
         """
         member = self.member(replica_id)
         if member is None or member.is_voter:
@@ -138,15 +137,15 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return self.with_changed(msgspec.structs.replace(member, is_voter=True))
 
     def with_changed(self, changed: Member) -> Configuration:
-        """Returns the configuration with what is new about a member, such as its addresses."""
+        """Return a copy in which `changed` replaces the member with the same ID."""
         others = tuple(other for other in self.members if other.id != changed.id)
         return self._with((*others, changed), self.next_incarnation)
 
     def without(self, replica_id: str) -> Configuration:
-        """Returns the configuration without a replica.
+        """Return a copy without the given replica.
 
         Raises:
-            ChangeRefusedError: It is not a member, or the only voter.
+            ChangeRefusedError: The replica is not a member, or is the only voter.
         """
         if self.member(replica_id) is None:
             raise ChangeRefusedError(
@@ -163,44 +162,44 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return Configuration(members=ordered, next_incarnation=next_incarnation)
 
     def placed(self, index: int, term: int) -> Configuration:
-        """Returns the same configuration as the content of an entry."""
+        """Return a copy with the index and term of its log entry."""
         return msgspec.structs.replace(self, index=index, term=term)
 
 
 def bootstrap(members: Sequence[Member]) -> Configuration:
-    """Returns the configuration that a group begins with."""
+    """Return the initial configuration of a group."""
     return Configuration(members=tuple(members))
 
 
 def encode_entry(configuration: Configuration) -> bytes:
-    """Returns the log entry of a configuration. Its place is the entry's own."""
+    """Encode a configuration as an entry body, without index and term."""
     content = (configuration.members, configuration.next_incarnation)
     return bytes([CONFIGURATION_TYPE]) + msgspec.msgpack.encode(content)
 
 
 def decode_entry(body: Buffer, index: int, term: int) -> Configuration:
-    """Returns the configuration in a log entry.
+    """Decode the configuration in a log entry.
 
     Raises:
-        InvariantError: It is malformed, though the checksums of message and record are right.
+        InvariantError: The body is malformed although its checksums were valid.
     """
     try:
         members, next_incarnation = _decode_content(memoryview(body)[1:])
     except msgspec.DecodeError as error:
-        raise InvariantError(f"entry {index} is no configuration: {error}") from error
+        raise InvariantError(f"entry {index} is not a valid configuration: {error}") from error
     return Configuration(members=members, next_incarnation=next_incarnation, index=index, term=term)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Returns a configuration with its place, for a message or a file."""
+    """Encode a configuration with its index and term, for a message or a file."""
     return msgspec.msgpack.encode(configuration)
 
 
 def decode_configuration(data: Buffer) -> Configuration:
-    """Returns what `encode_configuration` was given.
+    """Decode the output of `encode_configuration`.
 
     Raises:
-        RemoteProtocolError: It is malformed.
+        RemoteProtocolError: The data is malformed.
     """
     try:
         return _decode_configuration(data)

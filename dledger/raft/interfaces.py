@@ -1,10 +1,11 @@
-"""What the replicated log asks of the disk, of the state machine and of the network.
+"""Protocols between Raft and the log, the state machine, snapshots and the network.
 
-`store.CommitLog` is the disk, `broker.BrokerStateMachine` the state machine; neither is imported
-here, and neither imports this package. The protocols are the contract.
+`store.log.commit_log.CommitLog` implements the log and `BrokerStateMachine` the state machine. This
+module imports neither.
 
-Words of durability: *written* is given to the operating system, *durable* survives a power cut of
-this node, *committed* is durable on a majority, *applied* is visible in this node's state machine.
+An entry is *written* when the operating system has it, *durable* when it survives a power failure
+of this replica, *committed* when it is durable on a majority, and *applied* when it is visible in
+this replica's state machine.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ ProposalCallback = Callable[[object, DLedgerError | None], None]
 
 
 class LogEntry(Protocol):
-    """One entry of the log. `record` is header and body exactly as they are stored."""
+    """A log entry. `record` is the header and body exactly as stored."""
 
     @property
     def index(self) -> int: ...  # noqa: D102
@@ -35,16 +36,16 @@ class LogEntry(Protocol):
 
 
 class LogStorage(Protocol):
-    """The log on one replica's disk, with the term and the vote beside it.
+    """A replica's persistent Raft state: log entries, current term and vote.
 
-    Concurrency: every method is called on the event loop; syncing happens behind it.
+    Call every method on the event loop. Syncs run in the background.
     """
 
     record_header_bytes: int
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry held; 1 for an empty log."""
+        """The index of the first retained entry; 1 for an empty log."""
         ...
 
     @property
@@ -59,7 +60,7 @@ class LogStorage(Protocol):
 
     @property
     def durable_index(self) -> int:
-        """Every entry up to here survives a power cut."""
+        """The highest index that survives a power failure."""
         ...
 
     @property
@@ -74,74 +75,74 @@ class LogStorage(Protocol):
 
     @property
     def voted_for(self) -> str | None:
-        """Whom this replica voted for in `term`."""
+        """The candidate that this replica voted for in `term`, or None."""
         ...
 
     def term_at(self, index: int) -> int | None:
-        """Returns the term of the entry, or None if it is not held."""
+        """Return the term of an entry, or None if it is not in the log."""
         ...
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether there is room for little more than what is on its way already."""
+        """Whether the free space covers little more than the entries already in flight."""
         ...
 
     def reserve(self, size_bytes: int) -> None:
-        """Makes room for that many record bytes, or raises DiskFullError with nothing changed."""
+        """Reserve space for records, or raise DiskFullError without changing anything."""
         ...
 
     def append(self, index: int, term: int, body: Buffer) -> None:
-        """Writes one entry after the last; it is not durable yet."""
+        """Write an entry at the end of the log, without syncing."""
         ...
 
     def append_records(self, entries: Sequence[Any]) -> None:
-        """Writes entries as they were received; they are not durable yet."""
+        """Write entries exactly as received from the leader, without syncing."""
         ...
 
     def decode_records(self, data: memoryview) -> Sequence[Any]:
-        """Returns the entries in received bytes, each checksum verified."""
+        """Decode received records and verify their checksums."""
         ...
 
     def read_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[Any]:
-        """Returns consecutive entries from `first`: at least one if it is held."""
+        """Return consecutive entries from `first`; at least one if `first` is in the log."""
         ...
 
     def read_records(self, first: int, bytes_max: int) -> tuple[Sequence[Buffer], int]:
-        """Returns the stored bytes of consecutive entries from `first`, and the last index."""
+        """Return the stored bytes of consecutive entries from `first`, and the last index."""
         ...
 
     def truncate_from(self, index: int) -> None:
-        """Drops the entry and all after it. Durable on return."""
+        """Delete the entry at `index` and all later ones. Durable on return."""
         ...
 
     def save_vote(self, term: int, voted_for: str | None) -> None:
-        """Stores term and vote. Durable on return."""
+        """Store the term and vote. Durable on return."""
         ...
 
     @property
     def members(self) -> bytes | None:
-        """What `save_members` stored last; None if nothing ever was."""
+        """The content last passed to `save_members`, or None."""
         ...
 
     def save_members(self, content: bytes) -> None:
-        """Stores who belongs to the group. Durable on return."""
+        """Store the encoded membership state. Durable on return."""
         ...
 
     def subscribe_durable(self, callback: Callable[[int], None]) -> None:
-        """Calls back on the event loop whenever `durable_index` rises."""
+        """Register a callback that runs on the event loop when `durable_index` advances."""
         ...
 
     def subscribe_failure(self, callback: Callable[[StoreError], None]) -> None:
-        """Calls back on the event loop when the disk failed and the replica must stop."""
+        """Register a callback that runs on the event loop after a fatal disk error."""
         ...
 
     def request_sync(self) -> None:
-        """Asks for a sync of everything written so far."""
+        """Request a sync of all written entries."""
         ...
 
 
 class StateMachine(Protocol):
-    """What committed entries do."""
+    """The replicated state machine, to which committed entries are applied."""
 
     @property
     def applied_index(self) -> int:
@@ -149,28 +150,28 @@ class StateMachine(Protocol):
         ...
 
     def apply(self, entries: Sequence[Any]) -> Sequence[object]:
-        """Applies consecutive entries in one transaction together with the applied index.
+        """Apply consecutive entries and store the applied index, in one transaction.
 
-        Entries whose body begins with a byte below 16 belong to Raft: they only move the index.
+        Entries whose first body byte is below 16 are Raft-internal and only advance the index.
 
         Returns:
             One result per entry.
 
         Raises:
-            DiskFullError: Nothing was applied; the same call may be made again.
+            DiskFullError: Nothing was applied. The call may be retried.
         """
         ...
 
 
 class StampedCommand(Protocol):
-    """A command that contains its own place in the log."""
+    """A command whose encoding contains its own physical offset in the log."""
 
     size_bytes: int
 
     def encode(self, body_offset: int) -> Buffer:
-        """Returns the command, exactly `size_bytes` long.
+        """Return the encoded command, exactly `size_bytes` long.
 
-        Called once, at the moment the entry gets its place.
+        Called once, when the entry is appended.
 
         Args:
             body_offset: Physical offset of the command's first byte.
@@ -179,34 +180,34 @@ class StampedCommand(Protocol):
 
 
 class RaftListener(Protocol):
-    """Who wants to know about leadership. Called on the event loop."""
+    """An observer of leadership changes. Called on the event loop."""
 
     def on_serving(self, term: int) -> None:
-        """This replica leads and has applied everything committed before its term."""
+        """Handle this replica becoming a leader that has applied all earlier terms' entries."""
         ...
 
     def on_stopped_serving(self) -> None:
-        """This replica no longer serves as leader."""
+        """Handle this replica ceasing to serve as leader."""
         ...
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """The known leader changed; None while there is none."""
+        """Handle a change of the known leader. `leader_id` is None if there is no leader."""
         ...
 
 
 class Identity(NamedTuple):
-    """Who a replica says it is.
+    """The identity that a replica presents to its peers.
 
     Attributes:
-        replica_id: Its name.
-        incarnation: Which life of it.
-        directory_id: Of its data directory: a random number made with it.
-        raft_address: Where the others reach it; empty if it was not told.
-        level: Up to which level it understands the entries of the log; None if it was not told.
-        founders: Whom it takes the group to have begun with, in order; empty if the group has
-            changed since, or if it was not told.
-        address: Where clients reach it; empty if what it says of its addresses is not its own word
-            but what the group knew of it.
+        replica_id: The replica's name.
+        incarnation: Distinguishes replicas with the same name.
+        directory_id: A random ID generated with the data directory.
+        raft_address: The address for other replicas; empty if unknown.
+        level: The highest feature level that the replica supports; None if not reported.
+        founders: The sorted IDs of the initial members. Empty if not reported, or if the
+            membership has changed since.
+        address: The address for clients. Empty if `raft_address` comes from the Raft
+            configuration rather than from the replica's own settings.
     """
 
     replica_id: str
@@ -219,12 +220,12 @@ class Identity(NamedTuple):
 
 
 class PeerPlace(NamedTuple):
-    """Where a peer is, and which life of it is expected there.
+    """The addresses of a peer and the incarnation expected there.
 
     Attributes:
-        incarnation: Its life.
-        raft_address: Where the group knows it.
-        others: Where it may be, if nobody answers there.
+        incarnation: The expected incarnation.
+        raft_address: The address in the Raft configuration.
+        others: Fallback addresses to try if `raft_address` does not respond.
     """
 
     incarnation: int
@@ -233,90 +234,90 @@ class PeerPlace(NamedTuple):
 
 
 class TransportReceiver(Protocol):
-    """The node behind a transport. Called on the event loop."""
+    """The node that a transport delivers to. Called on the event loop."""
 
     @property
     def identity(self) -> Identity:
-        """Who this replica is."""
+        """This replica's identity."""
         ...
 
     def admit(self, peer: Identity) -> None:
-        """Checks whether a replica may talk to this one; raises a ReplicationError if not."""
+        """Admit a peer, or raise a ReplicationError if it may not connect."""
         ...
 
     def on_reached(self, replica_id: str, raft_address: str) -> None:
-        """A peer was reached there, or says that it has reached this replica there."""
+        """Record the address at which a peer, or this replica, was reached."""
         ...
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
-        """A peer does not talk to this replica: PeerRefusedError for now, others for good."""
+        """Handle rejection by a peer. PeerRefusedError is temporary; other errors are final."""
         ...
 
     def on_message(self, peer_id: str, message: dict[str, Any]) -> None:
-        """A message of a peer, in the order in which it was sent."""
+        """Handle a message. Messages from one peer arrive in the order sent."""
         ...
 
     def on_peer_up(self, peer_id: str) -> None:
-        """Messages can be sent to the peer from now on."""
+        """Handle a new connection over which messages can be sent to the peer."""
         ...
 
     def on_peer_down(self, peer_id: str, *, reset: bool) -> None:
-        """Messages under way to or from the peer are lost.
+        """Handle a lost connection. Messages in flight to or from the peer are lost.
 
         Args:
-            reset: The peer's side closed the connection: its process has probably died.
+            reset: The peer closed the connection, so its process has probably died.
         """
         ...
 
 
 class RaftTransport(Protocol):
-    """Carries messages between the replicas of one group: in order, at most once, maybe never."""
+    """Ordered, at-most-once message delivery between the replicas of a group."""
 
     async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerPlace]) -> None:
-        """Begins to listen and to connect to the peers."""
+        """Start listening and connecting to the peers."""
         ...
 
     def set_peers(self, peers: Mapping[str, PeerPlace]) -> None:
-        """Connects to these from now on, and to no others."""
+        """Replace the set of peers to connect to."""
         ...
 
     async def stop(self) -> None:
-        """Closes everything."""
+        """Close the listener and all connections."""
         ...
 
     def send(self, peer_id: str, message: dict[str, Any]) -> bool:
-        """Sends a message; False if it was dropped. Never blocks."""
+        """Send a message without blocking. Return False if it was dropped."""
         ...
 
     def buffered_bytes(self, peer_id: str) -> int:
-        """Bytes given to `send` that the operating system has not taken yet."""
+        """Return the number of bytes in the peer's send buffer."""
         ...
 
 
 class SnapshotReader(Protocol):
-    """A complete snapshot of the state, being sent. It never changes."""
+    """A complete, immutable snapshot of the state, opened for sending."""
 
     @property
     def applied_index(self) -> int:
-        """The entry that it is the state after."""
+        """The index of the last entry that the snapshot includes."""
         ...
 
     @property
     def size_bytes(self) -> int:
-        """Its length."""
+        """The size of the snapshot."""
         ...
 
     @property
     def crc(self) -> int:
-        """Its CRC-32."""
+        """The CRC-32 of the snapshot."""
         ...
 
     def read(self, position: int, size_bytes: int) -> bytes:
-        """Returns a piece; shorter only at the end."""
+        """Read a piece. The result is short only at the end of the snapshot."""
         ...
 
     def close(self) -> None:
-        """Lets go of it."""
+        """Release the snapshot."""
         ...
 
 
@@ -329,28 +330,28 @@ class SnapshotWriter(Protocol):
         ...
 
     def write(self, data: bytes) -> None:
-        """Stores the next piece. Raises DiskFullError with the piece not stored."""
+        """Store the next piece, or raise DiskFullError without storing it."""
         ...
 
     def abort(self) -> None:
-        """Throws away what was received."""
+        """Discard the received data."""
         ...
 
 
 class SnapshotExchange(Protocol):
-    """The snapshots of one replica, as the replicated log uses them. On the event loop."""
+    """Raft's access to a replica's snapshots. Call on the event loop."""
 
     @property
     def catch_up_index(self) -> int:
-        """How far the state may be ahead of the log, which still follows; 0: not at all."""
+        """The highest index at which the state may be ahead of the log; 0 if it may not."""
         ...
 
     def open_newest(self) -> SnapshotReader | None:
-        """Returns the newest snapshot, None if there is none."""
+        """Open the newest snapshot, or return None if there is none."""
         ...
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> SnapshotWriter:
-        """Begins to receive one; an earlier unfinished one is given up."""
+        """Start receiving a snapshot, discarding any unfinished one."""
         ...
 
     def install(
@@ -360,55 +361,55 @@ class SnapshotExchange(Protocol):
         may_install: Callable[[], bool],
         done: Callable[[int | None, DLedgerError | None], None],
     ) -> None:
-        """Replaces log and state: the log by one that begins with `record`.
+        """Replace the state with a snapshot, and the log with one that starts with `record`.
+
+        The change is atomic: a crash leaves either the old log and state or the new ones.
 
         Args:
-            writer: Holds a whole snapshot.
+            writer: A completely received snapshot.
             record: The first entry of the new log, as stored.
-            may_install: Asked right before the change; if it says no, nothing is changed.
-            done: Called with the applied index of the state as it is then, or with an error and
-                nothing changed.
+            may_install: Called just before the change. If it returns False, nothing changes.
+            done: Called with the resulting applied index, or with an error if nothing changed.
 
-        Raises, here or as a failure of the replica: StoreError if the disk failed.
-
-        Durability: a crash at any moment leaves the old log and state or the new ones.
+        Raises:
+            StoreError: The disk failed. This may instead be reported as a replica failure.
         """
         ...
 
 
 class EngineHost(Protocol):
-    """The node around the engine."""
+    """The services that the engine needs from its node."""
 
     def buffered_bytes(self, peer_id: str) -> int:
-        """Bytes to the peer that the network has not taken."""
+        """Return the number of bytes in the peer's send buffer."""
         ...
 
     def send(self, peer_id: str, message: dict[str, Any]) -> bool:
-        """Sends a message."""
+        """Send a message. Return False if it was dropped."""
         ...
 
-    def answer_early(self, applied: int, ready: int) -> bool:
-        """Tells who wants to know of entries that are committed; whether applying them may wait."""
+    def notify_committed(self, applied: int, ready: int) -> bool:
+        """Notify proposers of committed entries. Return whether applying may be deferred."""
         ...
 
     def apply(self, entries: Sequence[Any]) -> bool:
-        """Applies committed entries and answers their proposals; False: not now, try again."""
+        """Apply committed entries and complete their proposals. Return False to retry later."""
         ...
 
     def state_changed(self) -> None:
-        """Role, term or leader may have changed."""
+        """Handle a possible change of role, term or leader."""
         ...
 
     def members_changed(self) -> None:
-        """Another configuration counts, or is known to be committed."""
+        """Handle a configuration taking effect or being committed."""
         ...
 
     def open_snapshot(self) -> SnapshotReader | None:
-        """Returns the newest snapshot of the state, None if there is none."""
+        """Open the newest snapshot, or return None if there is none."""
         ...
 
     def receive_snapshot(self, applied_index: int, size_bytes: int, crc: int) -> SnapshotWriter:
-        """Begins to receive a snapshot."""
+        """Start receiving a snapshot."""
         ...
 
     def install_snapshot(
@@ -417,17 +418,17 @@ class EngineHost(Protocol):
         record: bytes,
         done: Callable[[DLedgerError | None], None],
     ) -> None:
-        """Replaces log and state by a received snapshot and the first entry of a log."""
+        """Replace the state with a received snapshot, and the log with `record`."""
         ...
 
     def wake(self) -> None:
-        """Asks for another tick soon."""
+        """Schedule a tick as soon as possible."""
         ...
 
     def wake_within(self, delay_s: float) -> None:
-        """Asks for another tick after so long at the latest."""
+        """Schedule a tick within `delay_s` seconds."""
         ...
 
     def awaits_followers(self) -> bool:
-        """Whether something other than a commit waits for answers of followers."""
+        """Return whether anything other than a commit is waiting for follower responses."""
         ...

@@ -1,9 +1,8 @@
-"""A leader handing its office to a follower, so that a planned stop costs no election timeout.
+"""Leadership transfer, which lets a planned shutdown avoid an election timeout.
 
-While it is under way the leader takes no new proposals; once everything proposed is committed and
-the follower has confirmed the whole log, the follower is told to hold an election at once. The
-leader only ever loses office by the later term that follows, so a lost message costs nothing but
-the wait.
+The leader accepts no proposals during a transfer. Once all proposals are committed and a follower
+has acknowledged the whole log, the leader sends it `timeout_now`. The leader steps down only when
+it sees the resulting higher term, so a lost message costs only the wait.
 """
 
 from __future__ import annotations
@@ -16,28 +15,28 @@ from dledger.errors import CommitTimeoutError, TransferFailedError
 
 
 class TransferEngine(Protocol):
-    """What a transfer needs of the engine."""
+    """The part of the engine that a transfer uses."""
 
     @property
     def current_term(self) -> int:
-        """Returns the current term."""
+        """The current term."""
         ...
 
     def raft_leader_id(self) -> str | None:
-        """Returns the known leader."""
+        """Return the ID of the known leader, or None."""
         ...
 
     def is_caught_up(self, peer_id: str) -> bool:
-        """Whether a connected follower has confirmed the whole log."""
+        """Return whether a connected follower has acknowledged the whole log."""
         ...
 
     def send_timeout_now(self, peer_id: str) -> bool:
-        """Asks a follower to hold an election at once."""
+        """Tell a follower to start an election now."""
         ...
 
 
 class Transfer:
-    """One handing over under way. `result` becomes the new leader's id, or None if unknown."""
+    """A transfer in progress. `result` resolves to the new leader's ID, or None if unknown."""
 
     def __init__(self, candidates: Sequence[str], term: int, deadline: float) -> None:
         self.result: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
@@ -47,13 +46,13 @@ class Transfer:
         self._asked: str | None = None
 
     def advance(self, engine: TransferEngine, own_id: str, now: float, *, is_settled: bool) -> bool:
-        """Does the next step; True when the transfer has ended, one way or the other.
+        """Take the next step. Return True once the transfer has succeeded or failed.
 
         Args:
-            engine: This replica's.
-            own_id: This replica.
-            now: Monotonic time.
-            is_settled: Everything proposed is committed and answered.
+            engine: This replica's engine.
+            own_id: This replica's ID.
+            now: The monotonic time.
+            is_settled: Whether all proposals are committed and completed.
         """
         leader = engine.raft_leader_id()
         if engine.current_term > self._term and (leader is not None or now >= self._deadline):
@@ -78,7 +77,7 @@ class Transfer:
         return False
 
     def abandon(self) -> None:
-        """Ends it because this replica stops."""
+        """Fail the transfer because this replica is stopping."""
         self._fail(TransferFailedError("the replica stopped"))
 
     def _fail(self, error: Exception) -> None:

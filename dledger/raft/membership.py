@@ -1,13 +1,14 @@
-"""What one replica knows of its group and of itself, kept durable beside its vote.
+"""A replica's durable membership state: configurations, its identity and known peers.
 
-The newest configuration in the log counts, committed or not. Since a change is proposed only when
-the one before is committed, an uncommitted one that is truncated gives way to the one before it.
-All this is known at a start without reading the log: a configuration is stored *before* its entry
-is written, with the entry's index and term; at a start those whose entries are not in the log
-are dropped. A committed one is never dropped: it may have come with a snapshot, ahead of the log.
+The latest configuration in the log is in effect, committed or not. A change is proposed only after
+the previous one is committed, so truncating an uncommitted configuration restores its predecessor.
 
-The data directory has an identity too: a random number made with it. Peers remember it the first
-time they meet, so an emptied directory under an old name is noticed and refused.
+Start-up does not scan the log. Each configuration is saved, with its index and term, *before* its
+entry is written, and start-up drops those whose entries are missing. A committed configuration is
+never dropped: it may have come with a snapshot, ahead of the log.
+
+Each data directory has a random ID. Peers record it on first contact, so they detect and reject a
+replica that returns with an emptied directory under its old name.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ from dledger.raft.peer_addresses import Places
 logger = logging.getLogger(__name__)
 
 _VERSION = 1
-# In place of the version once the group's level was raised. The first release knows no levels, but
-# stops at a file in which the first thing is no number.
+# Replaces the version once the feature level has been raised. The first release has no feature
+# levels, but refuses to start if this field is not a number.
 _WITH_LEVEL = "level"
 HOW_TO_REBUILD = "rebuild it with `dledger replica rebuild`"
 
@@ -51,12 +52,12 @@ class _Stored(msgspec.Struct, array_like=True, kw_only=True):
     directory_id: str
     committed: Configuration
     pending: list[Configuration]
-    met: dict[str, tuple[int, str]]  # incarnation and directory of each peer
-    removed: str  # why this replica must not take part any more; empty if it may
+    met: dict[str, tuple[int, str]]  # incarnation and directory ID of each peer
+    removed: str  # why this replica is fenced; empty if it is not
 
 
 class Membership:
-    """The configurations of one replica's log, and its identity."""
+    """The committed and pending configurations of a replica, and its identity."""
 
     def __init__(
         self,
@@ -68,26 +69,24 @@ class Membership:
         directory_id: str,
         told: Configuration | None = None,
     ) -> None:
-        """Opens what the log's directory holds, or begins with what is given.
+        """Load the stored membership state, or create it durably for a new data directory.
 
         Args:
-            log: Of this replica.
-            replica_id: Its name.
-            bootstrap: What the group began with, or what a replica that joins was told. Any
-                configuration of the log wins over it.
-            incarnation: Of a replica that joins; only for a new data directory.
-            directory_id: For a new data directory.
-            told: Where this replica's own file says that the replicas are; see `places`.
+            log: This replica's log.
+            replica_id: This replica's name.
+            bootstrap: The initial configuration, or the one given to a joining replica. Any
+                configuration in the log overrides it.
+            incarnation: The incarnation of a joining replica. Used only for a new directory.
+            directory_id: The ID to give a new directory.
+            configured: The replica addresses in the local settings. See `peer_addresses`.
 
         Raises:
-            StoreError: The directory belongs to another replica, or cannot be written.
-            ReplicaRemovedError: It was removed from its group.
-
-        Durability: a new identity is stored on return.
+            StoreError: The directory belongs to another replica or cannot be written.
+            ReplicaRemovedError: This replica was removed from its group.
         """
         self._log = log
-        self._guests: dict[str, Member] = {}  # of configurations not known here yet
-        self._is_owed = False  # the disk has not taken yet what counts here
+        self._guests: dict[str, Member] = {}  # peers from configurations not received yet
+        self._is_owed = False  # a truncation has not been saved yet
         data = log.members
         if data is None:
             self._stored = _Stored(
@@ -114,24 +113,24 @@ class Membership:
         )
 
     def _drop_unwritten(self) -> None:
-        """Forgets configurations whose entries never reached the log, or not this log."""
+        """Drop pending configurations whose entries are not in the log."""
         log, stored = self._log, self._stored
         kept = [
             found
             for found in stored.pending
             if found.index > stored.committed.index
-            # What was dropped at the front was committed.
+            # Compacted entries were committed.
             and (found.index < log.first_index or log.term_at(found.index) == found.term)
         ]
         if len(kept) < len(stored.pending):
             stored.pending = kept
             self._save()
 
-    # --- what counts ----------------------------------------------------------------------------
+    # --- Queries --------------------------------------------------------------------------------
 
     @property
     def identity(self) -> Identity:
-        """Who this replica is."""
+        """This replica's identity."""
         stored = self._stored
         me = self.current.member(stored.replica_id)
         address, raft_address = self._where.word(stored.replica_id)
@@ -146,33 +145,33 @@ class Membership:
 
     @property
     def current(self) -> Configuration:
-        """The newest configuration in the log: the one that counts."""
+        """The configuration in effect: the latest one in the log."""
         pending = self._stored.pending
         return pending[-1] if pending else self._stored.committed
 
     @property
     def committed(self) -> Configuration:
-        """The newest configuration known here to be committed."""
+        """The latest configuration known to be committed."""
         return self._stored.committed
 
     @property
     def is_settled(self) -> bool:
-        """Whether the one that counts is known to be committed."""
+        """Whether the current configuration is known to be committed."""
         return not self._stored.pending
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica counts in commits and elections."""
+        """Whether this replica is a voter in the current configuration."""
         stored = self._stored
         me = self.current.member(stored.replica_id)
         return me is not None and me.is_voter and me.incarnation == stored.incarnation
 
     def peers(self) -> dict[str, Member]:
-        """Returns the other replicas of all configurations that may yet count.
+        """Return the other members of every configuration that may still take effect.
 
-        One that an uncommitted configuration removes is still heard: it may be the next leader,
-        whose log does not have that configuration. So is one of a configuration that this replica
-        is too far behind to know: it may be the leader that this replica gets it from.
+        This includes a replica that an uncommitted configuration removes: it may become the next
+        leader with a log that lacks the removal. It also includes admitted replicas from
+        configurations not received yet: one of them may be the leader that sends the configuration.
         """
         found: dict[str, Member] = {}
         for configuration in self._all():
@@ -185,43 +184,41 @@ class Membership:
         return dict(sorted(found.items()))
 
     def places(self) -> dict[str, PeerPlace]:
-        """Returns where the peers are."""
+        """Return the addresses of each peer."""
         return {
             peer_id: PeerPlace(member.incarnation, member.raft_address, self._where.others(member))
             for peer_id, member in self.peers().items()
         }
 
     def reached(self, replica_id: str, raft_address: str) -> None:
-        """Notes where a replica was reached, perhaps this one."""
+        """Record the address at which a peer, or this replica, was reached."""
         self._where.reached(replica_id, raft_address)
 
     def moved(self) -> Member | None:
-        """Returns a member that lives elsewhere than the configuration says, with its addresses."""
+        """Return a member that has moved, with its new addresses, or None."""
         return self._where.moved(self.current)
 
     def _all(self) -> Iterator[Configuration]:
         yield self._stored.committed
         yield from self._stored.pending
 
-    # --- what changes it ------------------------------------------------------------------------
+    # --- Updates --------------------------------------------------------------------------------
 
     def append(self, configuration: Configuration) -> None:
-        """Takes a configuration whose entry is about to be written.
+        """Durably store a configuration whose entry is about to be written.
 
         Raises:
             DiskFullError: Nothing has changed.
             DiskFailureError: The log has failed.
-
-        Durability: stored on return, before the entry.
         """
         if configuration.index <= self._stored.committed.index:
-            return  # known from a snapshot; the log follows
+            return  # already received with a snapshot
         stored = self._stored
         before = stored.committed, stored.pending
         earlier = [found for found in stored.pending if found.index < configuration.index]
         if earlier:
-            # A change is proposed only when the one before is committed. So one pending is enough,
-            # however many come at once to a replica that was away.
+            # A change is proposed only after the previous one is committed, so a new configuration
+            # proves that its predecessor is committed. At most one is ever pending.
             stored.committed = earlier[-1]
         stored.pending = [configuration]
         try:
@@ -231,14 +228,14 @@ class Membership:
             raise
 
     def truncated(self, index: int) -> bool:
-        """Forgets configurations of entries from `index` on; True if that changed what counts.
+        """Drop the configurations from `index` on. Return whether any were dropped.
 
-        To be called after the truncation: dying in between is noticed at the next start.
+        Call this after truncating the log. Start-up recovers from a crash between the two steps.
 
         Raises:
-            DiskFullError: They are forgotten here but not on the disk. `store_owed` must succeed
-                before anything else is written into the log: only as long as nothing stands where
-                they stood does a start tell that they never counted.
+            DiskFullError: The configurations were dropped in memory only. `save_if_dirty` must
+                succeed before the next log write, because start-up can recognize them as
+                truncated only while their indexes are unused.
             DiskFailureError: The log has failed.
         """
         kept = [found for found in self._stored.pending if found.index < index]
@@ -250,17 +247,17 @@ class Membership:
         return changed
 
     def store_owed(self) -> None:
-        """Stores what `truncated` could not store for want of space. Nothing to do: no cost.
+        """Retry the save if `truncated` failed on a full disk.
 
         Raises:
-            DiskFullError: Still no space; nothing may be written into the log.
+            DiskFullError: The disk is still full. The caller must not write to the log.
             DiskFailureError: The log has failed.
         """
         if self._is_owed:
             self._save()
 
     def settle(self, commit_index: int) -> bool:
-        """Takes note of what is committed; True if a configuration is among it."""
+        """Mark configurations up to `commit_index` as committed. Return whether there were any."""
         settled = [found for found in self._stored.pending if found.index <= commit_index]
         if not settled:
             return False
@@ -269,15 +266,13 @@ class Membership:
         return True
 
     def install(self, configuration: Configuration) -> None:
-        """Takes the configuration that came with a snapshot, which is committed.
+        """Durably store a snapshot's committed configuration and drop the pending ones.
 
-        What the log holds that is not committed is about to be dropped with it.
+        The pending configurations are about to be discarded with the log.
 
         Raises:
             DiskFullError: Nothing has changed.
             DiskFailureError: The log has failed.
-
-        Durability: stored on return.
         """
         stored = self._stored
         before = stored.committed, stored.pending
@@ -291,15 +286,15 @@ class Membership:
             raise
 
     def fence(self, reason: str) -> None:
-        """Remembers for good that this replica must not take part any more."""
+        """Durably record that this replica must never rejoin the group."""
         self._stored.removed = reason
         self._save()
 
     def reach(self, level: int) -> None:
-        """Notes the level of the group; programs that do not know it are kept out from now on.
+        """Record the group's feature level. Releases that do not support it are then rejected.
 
         Raises:
-            StoreError: It could not be stored, which is what the first release looks at.
+            StoreError: The marker that keeps the first release from starting was not stored.
         """
         self._level = level
         if level and self._stored.version != _WITH_LEVEL:
@@ -312,22 +307,20 @@ class Membership:
             self._log.save_members(content)
         self._is_owed = False
 
-    # --- who may talk to us ---------------------------------------------------------------------
+    # --- Peer admission -------------------------------------------------------------------------
 
     def admit(self, peer: Identity) -> bool:
-        """Checks whether a replica that says this of itself may take part here.
+        """Check whether a peer may connect, and durably record its directory ID on first contact.
 
         Returns:
-            Whether there is something new to know of the peers: it was not known, as it belongs to
-            a later configuration than those known here, or it has moved.
+            Whether the peers have changed: this peer has moved, or belongs to a configuration that
+            has not been received yet.
 
         Raises:
-            ReplicaRemovedError: Its life in the group is over.
-            ReplicaReplacedError: Its data directory is not the one it had.
-            PeerRefusedError: It is not known here, at least not yet; or it counts other replicas,
-                or runs a program that is too old.
-
-        Durability: who is met for the first time is remembered on return.
+            ReplicaRemovedError: The peer's incarnation was removed from the group.
+            ReplicaReplacedError: The peer's data directory has been replaced.
+            PeerRefusedError: The peer is unknown so far, has different initial members, or runs a
+                release that is too old.
         """
         known = self.peers().get(peer.replica_id)
         committed = self._stored.committed
@@ -347,8 +340,11 @@ class Membership:
         is_met = incarnation == peer.incarnation
         if is_met and directory_id != peer.directory_id:
             raise ReplicaReplacedError(
-                f"replica {peer.replica_id} (incarnation {peer.incarnation}) has lost its data "
-                "directory: it has voted and confirmed messages that it does not know any more; "
+                (
+                    f"replica {peer.replica_id} (incarnation {peer.incarnation}) has lost "
+                    "its data directory, and with it its votes and acknowledged "
+                    "messages; "
+                )
                 + HOW_TO_REBUILD
             )
         if peer.founders and _founders(committed) not in ((), peer.founders):
@@ -363,7 +359,7 @@ class Membership:
         return has_moved or known is None or known.incarnation != peer.incarnation
 
     def _welcome(self, peer: Identity) -> None:
-        """Takes in a replica whose incarnation was given out after what is known here."""
+        """Admit a replica whose incarnation is newer than the current configuration."""
         self._guests = {
             name: guest
             for name, guest in self._guests.items()
@@ -399,10 +395,10 @@ def _encode(stored: _Stored) -> bytes:
 
 
 def stored_configuration(data: bytes) -> Configuration:
-    """Returns who belongs to a replica's group, as far as it knows, from what it has stored.
+    """Return the latest configuration in the content of a members file.
 
     Raises:
-        StoreError: It is something else.
+        StoreError: The data is malformed.
     """
     stored = _decode(data)
     return stored.pending[-1] if stored.pending else stored.committed
@@ -412,7 +408,7 @@ def _decode(data: bytes) -> _Stored:
     try:
         return msgspec.msgpack.decode(data, type=_Stored)
     except msgspec.DecodeError as error:
-        raise StoreError(f"the members file is not one of ours: {error}") from error
+        raise StoreError(f"the members file is malformed: {error}") from error
 
 
 def _open(data: bytes, replica_id: str, bootstrap: Configuration) -> _Stored:
@@ -422,28 +418,29 @@ def _open(data: bytes, replica_id: str, bootstrap: Configuration) -> _Stored:
             f"the data directory belongs to replica {stored.replica_id}, not to {replica_id}"
         )
     if not stored.committed.index:
-        # Addresses may be changed by hand as long as the group has never changed.
-        stored.committed = _moved(stored.committed, bootstrap)
+        # Until the first membership change, the local settings determine the addresses.
+        stored.committed = _with_configured_addresses(stored.committed, bootstrap)
     return stored
 
 
 def _founders(configuration: Configuration) -> tuple[str, ...]:
-    """Returns whom the group began with; nobody if it has changed since."""
+    """Return the sorted IDs of the initial members, or () if the membership has changed."""
     return () if configuration.index else tuple(sorted(m.id for m in configuration.members))
 
 
-def _moved(known: Configuration, told: Configuration) -> Configuration:
-    """Returns the same replicas at the addresses that are told now.
+def _with_configured_addresses(known: Configuration, told: Configuration) -> Configuration:
+    """Return the stored configuration with the addresses from the local settings.
 
     Raises:
-        StoreError: Others are told. Who counts changes by an entry of the log alone: a majority of
-            these need not share a replica with a majority of those.
+        StoreError: The settings name different replicas. Membership may change only through the
+            log, because majorities of the old and new sets need not overlap.
     """
     if _founders(known) != _founders(told):
         raise StoreError(
-            f"this replica's group began with {', '.join(_founders(known))}, and [[replicas]] now "
-            f"names {', '.join(_founders(told))}: put the names back. `dledger group add-replica` "
-            "and `remove-replica` change a group; who was away learns it from the others"
+            f"this replica's group began with {', '.join(_founders(known))}, and "
+            f"[[replicas]] now names {', '.join(_founders(told))}: put the names "
+            "back. Use `dledger group add-replica` and `remove-replica` to change a "
+            "group; offline replicas learn of the change from their peers"
         )
     places = {member.id: member for member in told.members}
     members = tuple(
@@ -458,7 +455,7 @@ def _moved(known: Configuration, told: Configuration) -> Configuration:
 
 
 def configurations_in(entries: Any) -> list[Configuration]:
-    """Returns the configurations among log entries."""
+    """Return the configurations among the given log entries."""
     return [
         decode_entry(entry.body, entry.index, entry.term)
         for entry in entries

@@ -1,10 +1,12 @@
-"""Changes of a group's configuration: on request, and by themselves.
+"""Membership changes on the leader: adding, removing, promoting and readdressing replicas.
 
-A leader promotes learners that have caught up, and writes down where a replica lives by now.
+The leader promotes caught-up learners and records new addresses automatically. It proposes a change
+only if:
 
-A leader proposes a change only when it serves (an entry of its own term is committed: without that
-two leaders could build on different configurations that share no majority), when the change before
-is committed, and when the configuration that results has a majority that it can reach right now.
+* It has committed an entry in its own term. Otherwise two leaders could build on configurations
+  whose majorities do not overlap.
+* The previous change is committed.
+* A majority of the resulting configuration is connected.
 """
 
 from __future__ import annotations
@@ -21,40 +23,40 @@ from dledger.raft.interfaces import ProposalCallback
 
 logger = logging.getLogger(__name__)
 
-# What was refused, or failed, is tried again after this.
+# Delay before an automatic change is retried.
 _PAUSE_S = 0.5
 
 
 class ChangingEngine(Protocol):
-    """What a change needs of the engine."""
+    """The part of the engine that membership changes use."""
 
     def configuration(self) -> Configuration:
-        """The one that counts."""
+        """Return the configuration in effect."""
         ...
 
     def is_settled(self) -> bool:
-        """Whether it is committed."""
+        """Return whether the current configuration is committed."""
         ...
 
     def moved_member(self) -> Member | None:
-        """A member that was reached elsewhere than the configuration says."""
+        """Return a member that was reached at a new address, or None."""
         ...
 
     def connected_voters(self, configuration: Configuration) -> int:
-        """How many voters of it can be reached, this replica included."""
+        """Return the number of connected voters in a configuration, including this replica."""
         ...
 
     def confirmed_index(self, peer_id: str) -> int:
-        """Up to where a peer has confirmed the log."""
+        """Return the highest index that a peer has acknowledged."""
         ...
 
     def last_index(self) -> int:
-        """The end of this log."""
+        """Return the index of the last log entry."""
         ...
 
 
 class ChangingNode(Protocol):
-    """What a change needs of the node."""
+    """The part of the node that membership changes use."""
 
     replica_id: str
 
@@ -68,22 +70,22 @@ class ChangingNode(Protocol):
     def committed_configuration(self) -> Configuration: ...  # noqa: D102
 
     async def read_barrier(self) -> None:
-        """Waits until a majority has confirmed that this replica leads."""
+        """Wait until a majority has confirmed this replica's leadership."""
         ...
 
     def propose_configuration(
         self, configuration: Configuration, callback: ProposalCallback
     ) -> None:
-        """Proposes a configuration, as `propose` does a command."""
+        """Propose a configuration and report the outcome to the callback."""
         ...
 
     async def transfer_leadership(self, target: str | None = None) -> str | None:
-        """Hands the leadership over."""
+        """Transfer leadership and return the new leader's ID, if known."""
         ...
 
 
 class _Round:
-    """One round of a learner's catching up: until it has what the log held at its beginning."""
+    """A learner's catch-up round, which ends when it has the log as of the round's start."""
 
     def __init__(self, target: int, began: float) -> None:
         self.target = target
@@ -91,7 +93,7 @@ class _Round:
 
 
 class Changes:
-    """Changes one replica at a time."""
+    """The leader's coordinator of single-member configuration changes."""
 
     def __init__(
         self,
@@ -101,14 +103,14 @@ class Changes:
         clock: Clock,
         submit: Callable[[Callable[[ProposalCallback], None]], Awaitable[object]],
     ) -> None:
-        """Prepares changes.
+        """Create the coordinator.
 
         Args:
-            node: For proposing.
-            engine: What is the case.
+            node: Proposes the changes.
+            engine: Provides the configuration and replication progress.
             config: A learner is caught up when a round takes less than the election timeout.
-            clock: For rounds.
-            submit: Turns what takes a callback into something to wait for.
+            clock: Times the catch-up rounds.
+            submit: Turns a callback-style proposal into an awaitable.
         """
         self._node = node
         self._engine = engine
@@ -119,35 +121,37 @@ class Changes:
         self._pause_until = 0.0
 
     async def add(self, replica_id: str, address: str, raft_address: str) -> Configuration:
-        """Makes a replica a learner; it becomes a voter by itself when it has caught up.
+        """Add a learner. It is promoted automatically once it has caught up.
 
         Args:
-            replica_id: Its name, which no member has.
-            address: Where clients reach it.
-            raft_address: Where the other replicas reach it.
+            replica_id: A name that no member has.
+            address: The address for clients.
+            raft_address: The address for other replicas.
 
         Returns:
-            The configuration, committed. The replica's incarnation is in it.
+            The committed configuration, which contains the new replica's incarnation.
 
         Raises:
-            NotLeaderError: This replica does not serve.
-            ChangeRefusedError: It cannot be, or not now; the text says why. Nothing has changed.
-            InvalidParameterError: A name or address is empty or too long.
+            NotLeaderError: This replica is not the serving leader.
+            ChangeRefusedError: The change is invalid or not possible now. Nothing has changed.
+            InvalidParameterError: The name or an address is empty or too long.
             LeadershipLostError, CommitTimeoutError: The outcome is unknown.
         """
         for text in (replica_id, address, raft_address):
             if not text or len(text) > ADDRESS_BYTES_MAX:
-                raise InvalidParameterError(f"not a replica's name or address: {text!r}")
+                raise InvalidParameterError(
+                    f"invalid replica name or address {text!r}: expected 1 to "
+                    f"{ADDRESS_BYTES_MAX} characters"
+                )
         self._check_possible()
         changed = self._engine.configuration().with_learner(replica_id, address, raft_address)
         return await self._propose(changed, f"adding {replica_id}")
 
     async def remove(self, replica_id: str) -> Configuration:
-        """Removes a replica, for good: it cannot come back as who it was.
+        """Remove a replica permanently. It can return only as a new incarnation.
 
-        A leader that is to remove itself hands the leadership over; the next one is to be asked.
-
-        Returns, raises: as `add`.
+        A leader that is asked to remove itself transfers leadership and raises NotLeaderError, so
+        that the caller retries on the new leader. Otherwise return and raise as `add` does.
         """
         self._check_possible()
         changed = self._engine.configuration().without(replica_id)
@@ -158,21 +162,21 @@ class Changes:
         return await self._propose(changed, f"removing {replica_id}")
 
     async def outcome(self) -> tuple[Configuration, bool]:
-        """Returns who belongs to the group for certain, and whether no change is under way.
+        """Return the committed configuration, and whether no change is pending.
 
-        Nobody may act on a change that is not committed: the next leader may never have heard of
-        it, and give the same incarnation to somebody else. Nor on what a leader says that was
-        replaced and has not heard of it: this one asks a majority first.
+        Callers must not act on an uncommitted change: the next leader may not have it and may reuse
+        its incarnation number. A read barrier ensures that the result does not come from a deposed
+        leader.
 
         Raises:
-            NotLeaderError: This replica does not serve, or stopped serving meanwhile.
-            DiskFullError: Committed entries cannot be applied for want of space.
+            NotLeaderError: This replica is not the serving leader, or lost leadership.
+            DiskFullError: Committed entries cannot be applied because the disk is full.
         """
         await self._node.read_barrier()
         return self._node.committed_configuration, self._engine.is_settled()
 
     def advance(self) -> None:
-        """Makes the next change that nobody has to ask for. On every tick."""
+        """Propose the next automatic change, if any. Called on every tick."""
         if not self._node.is_serving:
             self._rounds.clear()
             return
@@ -223,7 +227,7 @@ class Changes:
             raise ChangeRefusedError("another change of the group is in progress; try again")
 
     def _check_reachable(self, changed: Configuration, what: str) -> None:
-        """Refuses what would leave the group without a majority right now."""
+        """Reject a configuration in which no majority is currently connected."""
         reached = self._engine.connected_voters(changed)
         if reached < changed.majority:
             raise ChangeRefusedError(
@@ -237,7 +241,7 @@ class Changes:
         def propose(callback: ProposalCallback) -> None:
             nonlocal changed
             self._node.propose_configuration(changed, callback)
-            changed = self._engine.configuration()  # the same, with its place
+            changed = self._engine.configuration()  # now with its index and term
 
         await self._submit(propose)
         return changed

@@ -1,4 +1,4 @@
-"""Raft messages as bytes: a length, a msgpack header, then raw log records. No pickle.
+"""Wire format of Raft messages: a length prefix, a msgpack header and raw log records.
 
     0        4        6                6 + n
     +--------+--------+----------------+---------------------+
@@ -6,8 +6,9 @@
     +--------+--------+----------------+---------------------+
       uint32   uint16   n bytes          total - 2 - n bytes
 
-`total` counts everything after itself. Both lengths are checked before anything is taken. The
-header is a map whose `type` names the message; the field names are pysyncobj's own.
+`total` counts the bytes that follow it. Both lengths are validated before the frame is read. The
+header is a map whose `type` names the message. Names follow pysyncobj: `next_node_idx` is the
+AppendEntries response and `response_vote` is a granted vote. Nothing is pickled.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dledger.raft.interfaces import Buffer
 PREFIX = struct.Struct(">IH")
 RAFT_FRAME_BYTES_MAX = 32 * 1024 * 1024
 
-# Fields and types that a message must have before the engine sees it.
+# Required fields of each message type, validated before the engine sees the message.
 _FIELDS: dict[str, dict[str, type | tuple[type, ...]]] = {
     "append_entries": {
         "term": int,
@@ -72,7 +73,7 @@ _FIELDS: dict[str, dict[str, type | tuple[type, ...]]] = {
     },
 }
 
-# The same, of fields that came later: the first release neither sends nor reads them.
+# Optional fields, which the first release neither sends nor reads.
 _LATER_FIELDS: dict[str, dict[str, type]] = {
     "append_entries": {"unapplied": int, "awaited": int},
     "next_node_idx": {"full": bool, "applied": int},
@@ -85,7 +86,7 @@ _decode = msgspec.msgpack.Decoder(dict[str, Any]).decode
 
 
 def encode_message(message: dict[str, Any]) -> list[Buffer]:
-    """Returns the frame as buffers to be written one after the other; records are not copied."""
+    """Encode a message as a list of buffers to write in order. Records are not copied."""
     records: Sequence[Buffer] = ()
     if "records" in message:
         message = message.copy()
@@ -98,10 +99,10 @@ def encode_message(message: dict[str, Any]) -> list[Buffer]:
 
 
 def decode_message(header: Buffer, payload: bytes) -> dict[str, Any]:
-    """Returns the message of a frame's header and payload, with its fields checked.
+    """Decode and validate a message from a frame's header and payload.
 
     Raises:
-        RemoteProtocolError: Not a message of ours.
+        RemoteProtocolError: The message is malformed or of an unknown type.
     """
     try:
         message = _decode(header)
@@ -111,7 +112,7 @@ def decode_message(header: Buffer, payload: bytes) -> dict[str, Any]:
     if fields is None:
         raise RemoteProtocolError(f"unknown Raft message type {message.get('type')!r}")
     for name, type_ in fields.items():
-        if type(message.get(name)) is not type_:  # nor a bool for an int
+        if type(message.get(name)) is not type_:  # exact type: a bool is not an int
             raise RemoteProtocolError(f"Raft message {message['type']}: bad field {name}")
     for name, type_ in _LATER_FIELDS.get(message["type"], {}).items():
         if name in message and type(message[name]) is not type_:
@@ -121,22 +122,22 @@ def decode_message(header: Buffer, payload: bytes) -> dict[str, Any]:
 
 
 class MessageDecoder:
-    """Cuts a byte stream into frames. Holds at most one frame; checks lengths first."""
+    """Incremental frame decoder. Validates lengths first and buffers at most one frame."""
 
     def __init__(self, frame_bytes_max: int = RAFT_FRAME_BYTES_MAX) -> None:
         self._buffer = bytearray()
         self._frame_bytes_max = frame_bytes_max
 
     def receive_data(self, data: Buffer) -> list[tuple[bytes, bytes]]:
-        """Takes bytes and returns the header and payload of every frame that is complete.
+        """Consume bytes and return the header and payload of each complete frame.
 
         Raises:
-            RemoteProtocolError: A length is impossible. The stream cannot be used any more.
+            RemoteProtocolError: A length is invalid. The stream cannot be used further.
         """
         if not self._buffer and len(data) >= PREFIX.size:
             total, header_size = PREFIX.unpack_from(data)
             if len(data) == 4 + total and 2 + header_size <= total <= self._frame_bytes_max:
-                body = PREFIX.size + header_size  # of one whole frame, as it usually comes
+                body = PREFIX.size + header_size  # fast path: exactly one whole frame
                 return [(bytes(data[PREFIX.size : body]), bytes(data[body:]))]
         self._buffer += data
         frames: list[tuple[bytes, bytes]] = []

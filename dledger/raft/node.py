@@ -1,11 +1,8 @@
-"""One replica of a Raft group: the engine, the log, the state machine and the network together.
+"""A Raft replica: connects the engine to the log, the state machine and the transport.
 
-Every method runs on the event loop. The node ticks when something happened (a message, a proposal,
-a sync that finished) and when a timeout is due; it owns no thread.
-
-Who waits on a leader: proposals for their entry, reads for its office to be confirmed.
-
-The part of a node that hands snapshots between the engine and the broker.
+The node also tracks the leader's pending proposals and read barriers. It ticks the engine after a
+message, a proposal or a finished sync, and when a timeout is due. It owns no thread; call every
+method on the event loop.
 """
 
 from __future__ import annotations
@@ -63,13 +60,13 @@ from dledger.raft.quorum_monitor import MajorityWatch
 
 logger = logging.getLogger(__name__)
 
-# So much may be answered and not applied: more would save little, and make the apply a pause.
+# Limits on completed but unapplied entries. Larger batches save little and stall the loop.
 PUT_OFF_COUNT_MAX: Final = 16
 PUT_OFF_BYTES_MAX: Final = 64 * 1024
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """An entry that somebody wants to hear of."""
+    """An appended entry whose proposer is waiting for the outcome."""
 
     index: int
     term: int
@@ -80,24 +77,24 @@ class Proposal(msgspec.Struct, frozen=True):
 
 
 class Proposals:
-    """Proposals under way, in the order of the log. Each is answered once.
+    """Proposals in flight, in log order. Each is completed exactly once.
 
-    A callback may propose again, or end the replica, while others are being answered: so whoever
-    is to be answered is taken out first, one at a time.
+    A callback may propose again or stop the replica, so each proposal is removed from the queue
+    before its callback runs.
     """
 
     def __init__(self, on_raised: Callable[[BaseException], None]) -> None:
-        """Begins with none.
+        """Create an empty queue.
 
         Args:
-            on_raised: Gets what a callback raises. The others are answered all the same.
+            on_raised: Receives exceptions from callbacks. The other callbacks still run.
         """
         self._waiting: deque[Proposal] = deque()
         self._on_raised = on_raised
         self.size_bytes = 0
         self.told_index = 0  # the last entry whose `on_committed` was called
-        self._told_bytes = 0  # of those that are not applied
-        self._may_wait = True  # all of these have said so
+        self._told_bytes = 0  # size of the notified but unapplied entries
+        self._may_wait = True  # every notified entry allows deferred applying
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -106,17 +103,18 @@ class Proposals:
         return iter(self._waiting)
 
     def add(self, proposal: Proposal) -> None:
-        """Takes one that was appended just now."""
+        """Track a proposal that was just appended."""
         self._waiting.append(proposal)
         self.size_bytes += proposal.size_bytes
 
     def committed(self, applied: int, ready: int) -> bool:
-        """Calls `on_committed` of the entries behind `applied`, up to one that must be applied.
+        """Call `on_committed` for entries after `applied`, until one must be applied first.
 
-        Only while the term of the proposals lasts: then their entries are those of the log.
+        Call this only in the term of the proposals. In a later term, other entries may have
+        replaced them.
 
         Returns:
-            Whether all up to `ready` may be applied later.
+            Whether applying the entries up to `ready` may be deferred.
         """
         if self.told_index <= applied:
             self.told_index, self._told_bytes, self._may_wait = applied, 0, True
@@ -132,7 +130,7 @@ class Proposals:
         return self._may_wait and is_little
 
     def applied(self, entries: Sequence[Any], results: Sequence[object]) -> None:
-        """Answers those whose places in the log are decided."""
+        """Complete the proposals at the applied indexes. A different term means rejection."""
         waiting = self._waiting
         if not waiting:
             return
@@ -142,16 +140,16 @@ class Proposals:
                 if proposal.index == entry.index and proposal.term == entry.term:
                     self._answer(proposal, result, None)
                 else:
-                    text = "another leader's entry took the place; not stored"
+                    text = "not stored: the entry was replaced by another leader's entry"
                     self._answer(proposal, None, ProposalRejectedError(text))
 
     def expire(self, now: float, error: Callable[[], DLedgerError]) -> None:
-        """Answers those whose time is over."""
+        """Fail the proposals whose deadline has passed."""
         while self._waiting and self._waiting[0].deadline <= now:
             self._answer(self._waiting.popleft(), None, error())
 
     def fail(self, error: DLedgerError) -> None:
-        """Answers all with an error."""
+        """Fail all proposals."""
         while self._waiting:
             self._answer(self._waiting.popleft(), None, error)
 
@@ -169,7 +167,7 @@ class Proposals:
 
 
 class Barriers:
-    """Reads that wait until this leader is confirmed and has applied what it knew."""
+    """Linearizable reads waiting for a heartbeat quorum and for their read index to be applied."""
 
     def __init__(self) -> None:
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
@@ -178,13 +176,13 @@ class Barriers:
         return len(self._waiting)
 
     def add(self, round_: int, commit_index: int) -> asyncio.Future[None]:
-        """Returns what is done when the round is confirmed and the index applied."""
+        """Return a future that completes when the round is confirmed and the index is applied."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((round_, commit_index, future))
         return future
 
     def release(self, is_confirmed: Callable[[int], bool], applied_index: int) -> None:
-        """Lets go whoever has waited long enough."""
+        """Complete the barriers whose round is confirmed and whose index is applied."""
         waiting = []
         for round_, commit_index, future in self._waiting:
             if applied_index < commit_index or not is_confirmed(round_):
@@ -194,7 +192,7 @@ class Barriers:
         self._waiting = waiting
 
     def fail(self, error: DLedgerError) -> None:
-        """Refuses them all."""
+        """Fail all barriers."""
         waiting, self._waiting = self._waiting, []
         for _round, _index, future in waiting:
             if not future.done():
@@ -202,20 +200,22 @@ class Barriers:
 
 
 class SnapshotHost:
-    """What the engine asks of its node about snapshots."""
+    """The snapshot methods of `EngineHost`, delegated to the broker's `SnapshotExchange`."""
 
     _engine: Engine
     _snapshots: SnapshotExchange | None
     _stopped: bool
 
     def open_snapshot(self) -> SnapshotReader | None:
-        """Returns the newest snapshot of the state, None if there is none."""
+        """Open the newest snapshot, or return None if there is none."""
         return None if self._snapshots is None else self._snapshots.open_newest()
 
     def receive_snapshot(self, applied_index: int, size_bytes: int, crc: int) -> SnapshotWriter:
-        """Begins to receive a snapshot."""
+        """Start receiving a snapshot."""
         if self._snapshots is None:
-            raise RemoteProtocolError("a snapshot for a replica that takes none")
+            raise RemoteProtocolError(
+                "received a snapshot, but this replica does not accept snapshots"
+            )
         return self._snapshots.receive(applied_index, size_bytes, crc)
 
     def install_snapshot(
@@ -224,9 +224,11 @@ class SnapshotHost:
         record: bytes,
         done: Callable[[DLedgerError | None], None],
     ) -> None:
-        """Replaces log and state by a received snapshot and the first entry of a log."""
+        """Replace the state with a received snapshot, and the log with `record`."""
         if self._snapshots is None:
-            raise RemoteProtocolError("a snapshot for a replica that takes none")
+            raise RemoteProtocolError(
+                "received a snapshot, but this replica does not accept snapshots"
+            )
         engine = self._engine
 
         def installed(applied_index: int | None, error: DLedgerError | None) -> None:
@@ -244,7 +246,7 @@ class SnapshotHost:
         self._snapshots.install(writer, record, lambda: engine.may_install(record), installed)
 
     def wake(self) -> None:
-        """Ticks once, soon."""
+        """Schedule a tick as soon as possible."""
         raise NotImplementedError
 
     def _fatal(self, error: BaseException) -> None:
@@ -258,7 +260,7 @@ TRANSFER_TIMEOUT_S = 2.0
 
 
 class RaftNode(SnapshotHost):
-    """Replicates commands and applies them in the same order on every replica."""
+    """A member of a Raft group, which applies commands in the same order as all other members."""
 
     def __init__(
         self,
@@ -278,31 +280,31 @@ class RaftNode(SnapshotHost):
         level: int = 0,
         told: Configuration | None = None,
     ) -> None:
-        """Prepares a node; `start` brings it to life.
+        """Create a node. Call `start` to join the group.
 
         Args:
-            replica_id: This replica; unique in the group.
-            bootstrap: Whom the group began with, or what a replica that joins was told of it. A
-                configuration in the log wins.
-            config: Timing and limits.
-            log: Where entries, term and vote are stored.
-            machine: What committed entries do.
+            replica_id: This replica's name, unique in the group.
+            bootstrap: The initial configuration, or the one given to a joining replica. Any
+                configuration in the log overrides it.
+            config: Timeouts and limits.
+            log: Stores the entries, term and vote.
+            machine: Applies committed entries.
             transport: Carries messages to the peers.
-            clock: Time for elections and deadlines.
-            random: Chance for election timeouts.
-            on_fatal: Called once when the node must not go on (a failed disk, a broken
-                invariant). The node has stopped taking part by then.
-            snapshots: For followers that need entries which a leader no longer holds; a group
-                whose logs keep everything needs none.
-            engine_class: For the fault-injection harness, which plants faults in subclasses.
-            incarnation: Of a replica that joins; only looked at if the log is a new one.
-            level: Up to which level the machine understands entries. Peers are told.
-            told: Where this replica's own file says that the replicas are, itself included. Where
-                nobody answers at the addresses of the configuration, these are tried.
+            clock: Times elections and deadlines.
+            random: Randomizes election timeouts.
+            on_fatal: Called once after a disk failure or a violated invariant, when the node has
+                already halted.
+            snapshots: Serves followers that need compacted entries. Not needed if the logs are
+                never compacted.
+            engine_class: Lets the fault-injection harness substitute a faulty subclass.
+            incarnation: The incarnation of a joining replica. Used only if the log is new.
+            level: The highest feature level that the state machine supports. Sent to peers.
+            configured: The replica addresses in the local settings, including this replica's.
+                They are tried when the addresses in the Raft configuration do not respond.
 
         Raises:
-            ReplicaRemovedError: It was removed from the group.
-            StoreError: The log belongs to another replica, or cannot be written.
+            ReplicaRemovedError: This replica was removed from the group.
+            StoreError: The log belongs to another replica or cannot be written.
         """
         self.replica_id = replica_id
         self._config = config
@@ -318,19 +320,19 @@ class RaftNode(SnapshotHost):
         self._apply_barriers = ApplyBarriers()
         self._transfer: Transfer | None = None
         self._level = level
-        self._levels: dict[str, int] = {}  # of the peers that have said it
+        self._levels: dict[str, int] = {}  # feature levels reported by peers
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._tick_at = 0.0  # never before the timer's time, which looks again
-        self._expected_at = float("inf")  # by the clock: when the timer should go off
-        self._pause_min_s = config.heartbeat_ms / 1000  # shorter ones hide no leader
+        self._tick_at = 0.0  # never before `_timer_at`; an early timer rearms itself
+        self._expected_at = float("inf")  # `_timer_at` in terms of `_clock`
+        self._pause_min_s = config.heartbeat_ms / 1000  # shorter pauses are harmless
         self._tick_scheduled = False
         self._stopped = False
         self._serving_term: int | None = None
         self._told_leader: tuple[str | None, int] = (None, 0)
         self._apply_blocked_until = 0.0
-        self._apply_error: DiskFullError | None = None  # why committed entries wait
+        self._apply_error: DiskFullError | None = None  # why applying is blocked
         self._membership = Membership(
             log,
             replica_id,
@@ -345,10 +347,10 @@ class RaftNode(SnapshotHost):
         catch_up_index = 0 if snapshots is None else snapshots.catch_up_index
         self._engine.restore(machine.applied_index, catch_up_index)
 
-    # --- life ------------------------------------------------------------------------------
+    # --- Lifecycle -------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Begins to take part in the group."""
+        """Start the transport and the timers."""
         self._loop = asyncio.get_running_loop()
         self._log.subscribe_durable(self._on_durable)
         self._log.subscribe_failure(self._fatal)
@@ -357,17 +359,17 @@ class RaftNode(SnapshotHost):
         self._arm_timer()
 
     async def stop(self) -> None:
-        """Stops taking part. Proposals under way end as indefinite."""
+        """Stop the node. Proposals in flight fail with an unknown outcome."""
         try:
             self.apply_answered()
             if not self._stopped:
                 self._halt(LeadershipLostError("the replica was stopped; the outcome is unknown"))
         finally:
-            # Also after a failure, which ends taking part but leaves the connections to this call.
+            # A fatal error halts the node but leaves the connections for this call to close.
             await self._transport.stop()
 
     def crash(self) -> None:
-        """Stops as a killed process does: nobody is told anything."""
+        """Stop as if the process were killed, without running any callbacks."""
         self._stopped = True
         self._disarm()
         self._engine.close_snapshots()
@@ -400,15 +402,15 @@ class RaftNode(SnapshotHost):
         finally:
             self._on_fatal(error)
 
-    # --- what others ask --------------------------------------------------------------------
+    # --- Status, proposals and barriers -----------------------------------------------------
 
     def add_listener(self, listener: RaftListener) -> None:
-        """Tells the listener about leadership from now on."""
+        """Register a listener for leadership changes."""
         self._listeners.append(listener)
 
     @property
     def role(self) -> Role:
-        """This replica's role, as it believes."""
+        """This replica's own view of its role."""
         state = self._engine.role
         return {LEADER: Role.LEADER, CANDIDATE: Role.CANDIDATE}.get(state, Role.FOLLOWER)
 
@@ -419,16 +421,16 @@ class RaftNode(SnapshotHost):
 
     @property
     def leader_id(self) -> str | None:
-        """The known leader, perhaps this replica."""
+        """The ID of the known leader, which may be this replica, or None."""
         return self._engine.raft_leader_id()
 
     @property
     def is_serving(self) -> bool:
-        """Whether this replica leads and has applied everything committed before its term.
+        """Whether this replica is the leader and has applied all earlier terms' entries.
 
-        Not while it hands the leadership over: what only a leader may do then waits for the next.
+        False during a leadership transfer, so that leader-only work waits for the next leader.
         """
-        # A message may have deposed this leader a moment before the listeners hear of it.
+        # Check the engine too: a message may have deposed this leader since the last tick.
         engine, term = self._engine, self._serving_term
         return (
             term is not None
@@ -439,61 +441,61 @@ class RaftNode(SnapshotHost):
 
     @property
     def commit_index(self) -> int:
-        """The highest index known here to be committed."""
+        """The highest index known to be committed."""
         return self._engine.commit_index
 
     @property
     def applied_index(self) -> int:
-        """The highest index applied here."""
+        """The highest index applied on this replica."""
         return self._machine.applied_index
 
     @property
     def durable_index(self) -> int:
-        """The highest index durable here."""
+        """The highest index durable on this replica."""
         return self._log.durable_index
 
     @property
     def is_log_full(self) -> bool:
-        """Whether the log here takes little more."""
+        """Whether the local log is nearly out of space."""
         return self._log.is_nearly_full
 
     @property
     def full_replicas(self) -> list[str]:
-        """On a leader: whose full disks keep the group from storing more."""
+        """The replicas whose full disks prevent a quorum. Empty unless this is the leader."""
         return self._engine.full_replicas() if self._engine.role == LEADER else []
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of proposals under way."""
+        """The total size of the proposals in flight."""
         return self._pending.size_bytes
 
     def peer_progress(self) -> dict[str, dict[str, int]]:
-        """On a leader: each follower's match index, next index and bytes in flight."""
+        """Return each follower's replication progress. Empty unless this is the leader."""
         return self._engine.peer_progress() if self._engine.role == LEADER else {}
 
     @property
     def configuration(self) -> Configuration:
-        """Who belongs to the group, as far as this replica knows."""
+        """The latest configuration in this replica's log."""
         return self._membership.current
 
     @property
     def committed_configuration(self) -> Configuration:
-        """Who belongs to it for certain: the newest one known here to be committed."""
+        """The latest configuration known to be committed."""
         return self._membership.committed
 
     @property
     def identity(self) -> Identity:
-        """Who this replica is."""
+        """This replica's identity."""
         return self._membership.identity._replace(level=self._level)
 
     @property
     def group_level(self) -> int:
-        """Up to which level every replica of the group understands entries, as far as is known."""
+        """The highest feature level that all members are known to support."""
         return min(self.levels.values(), default=self._level)
 
     @property
     def levels(self) -> dict[str, int]:
-        """The level of each replica of the group; 0 if it has not said any to this one."""
+        """The feature level of each member; 0 if the member has not reported one."""
         names = [member.id for member in self.configuration.members]
         known = {**self._levels, self.replica_id: self._level}
         return {name: known.get(name, 0) for name in names}
@@ -501,9 +503,9 @@ class RaftNode(SnapshotHost):
     def propose_configuration(
         self, configuration: Configuration, callback: ProposalCallback
     ) -> None:
-        """Proposes another configuration; see `changes`, which knows when that is allowed.
+        """Propose a configuration, with the errors and callback of `propose`.
 
-        Raises, calls back: as `propose`.
+        This does not check that the change is safe. Use `changes`, which does.
         """
         size = len(encode_entry(configuration))
         self._propose(size, lambda: self._engine.propose_configuration(configuration), callback)
@@ -514,24 +516,26 @@ class RaftNode(SnapshotHost):
         callback: ProposalCallback,
         on_committed: Callable[[], bool] | None = None,
     ) -> None:
-        """Proposes a command; the callback gets `(result, None)` or `(None, error)`, once.
+        """Propose a command. The callback is called once with `(result, None)` or `(None, error)`.
 
-        `on_committed` may be called once before: when the entry is committed, and not applied. Who
-        knows the result from the state need not wait until that is written. It returns whether
-        nobody waits for the entry's effects, and no such result of a later entry depends on them.
-        Only entries that have said so may be unapplied at the call. They are applied within
-        `apply_delay_ms`; whoever reads what they change calls `apply_answered` first.
+        On success the entry is durable on a majority and applied on this replica. The callback's
+        error is LeadershipLostError or CommitTimeoutError if the outcome is unknown, or
+        ProposalRejectedError if another entry replaced this one.
 
-        Raises, without calling back and with nothing proposed:
-            NotLeaderError: This replica does not serve as leader.
-            FlowControlError: Too many bytes are under way.
+        `on_committed` may be called once before the callback, when the entry is committed but not
+        yet applied. A proposer that can derive the result from the current state may respond then.
+        It returns True if applying may be deferred: nothing waits for the entry's effects, and no
+        early result of a later entry depends on them. When it is called, all earlier unapplied
+        entries have returned True. Deferred entries are applied within `apply_delay_ms`; call
+        `apply_deferred` before reading state that they change.
+
+        If this method raises, nothing was proposed and the callback is not called.
+
+        Raises:
+            NotLeaderError: This replica is not the serving leader.
+            FlowControlError: Too many bytes are in flight.
             ProposalRejectedError: The command is larger than `entry_bytes_max`.
-            DiskFullError: No room in the log, or not for the effects of entries already committed.
-
-        The callback's error is LeadershipLostError or CommitTimeoutError (indefinite), or
-        ProposalRejectedError (definite: another entry took the place).
-
-        Durability: on success the entry is durable on a majority and applied here.
+            DiskFullError: There is no space in the log, or none to apply committed entries.
         """
         size = command.size_bytes if hasattr(command, "size_bytes") else len(command)
         self._propose(size, lambda: self._engine.propose(command), callback, on_committed)
@@ -552,10 +556,10 @@ class RaftNode(SnapshotHost):
             )
         if self.pending_bytes + size > self._config.pending_bytes_max:
             raise FlowControlError(
-                f"raft.pending_bytes_max: {self.pending_bytes} bytes are under way"
+                f"raft.pending_bytes_max: {self.pending_bytes} bytes are in flight"
             )
         if self._apply_error is not None:
-            # It could be committed but not answered: more of what nobody can be told of.
+            # The entry could be committed, but its proposer would never get a result.
             raise self._apply_error
         self._log.reserve(size + self._log.record_header_bytes)
         try:
@@ -567,7 +571,7 @@ class RaftNode(SnapshotHost):
         self._pending.add(Proposal(index, term, size, deadline, callback, on_committed))
 
     async def submit(self, command: Buffer | StampedCommand) -> object:
-        """Proposes a command and waits for its result; raises what `propose` reports."""
+        """Propose a command and return its result. Raise any error that `propose` reports."""
         return await self._wait(lambda callback: self.propose(command, callback))
 
     async def _wait(self, propose: Callable[[ProposalCallback], None]) -> object:
@@ -585,7 +589,7 @@ class RaftNode(SnapshotHost):
         return await future
 
     def apply_answered(self) -> None:
-        """Applies the entries that were answered ahead of it; see `propose`."""
+        """Apply the entries that `on_committed` allowed to be deferred. See `propose`."""
         index = self._pending.told_index
         if index > self._machine.applied_index and not self._stopped:
             try:
@@ -594,16 +598,16 @@ class RaftNode(SnapshotHost):
                 self._fatal(error)
 
     async def read_barrier(self) -> None:
-        """Waits until this leader is confirmed by a majority and has applied what it knew.
+        """Wait until a linearizable read is possible (Raft's ReadIndex).
 
-        What is read here afterwards includes everything acknowledged before the call.
+        Afterwards the local state includes every write acknowledged before the call.
 
         Raises:
-            NotLeaderError: This replica does not serve, or stopped serving meanwhile.
-            DiskFullError: Committed entries cannot be applied for want of space.
+            NotLeaderError: This replica is not the serving leader, or lost leadership.
+            DiskFullError: Committed entries cannot be applied because the disk is full.
         """
-        # Not `_serving_term`: a message may have deposed this leader just now, and its broadcast
-        # would carry the new term, as if two led in it.
+        # `_serving_term` is not enough: a message may have just deposed this leader. Its heartbeat
+        # would then carry the new term, and that term would have two leaders.
         if self._stopped or not self.is_serving:
             raise NotLeaderError(self.leader_id, self.term)
         if self._apply_error is not None:
@@ -614,9 +618,9 @@ class RaftNode(SnapshotHost):
         await future
 
     async def apply_barrier(self) -> None:
-        """Waits until the followers that this leader reaches have applied what it has.
+        """Wait until the reachable followers have applied everything that this leader has.
 
-        Never fails: it also ends after `check_quorum_ms`, or with the leadership.
+        Never fails. The wait also ends after `check_quorum_ms` or when leadership is lost.
         """
         if self._stopped or not self.is_serving:
             return
@@ -631,20 +635,21 @@ class RaftNode(SnapshotHost):
     async def transfer_leadership(
         self, target: str | None = None, *, timeout_s: float = TRANSFER_TIMEOUT_S
     ) -> str | None:
-        """Hands the leadership to a follower that has the whole log.
+        """Transfer leadership to a follower that has the whole log.
 
         Args:
-            target: The follower; any one that is ready if None.
-            timeout_s: For all of it. Meanwhile nothing can be proposed here.
+            target: The follower, or None for any caught-up voter.
+            timeout_s: Limit for the whole transfer. Proposals are rejected in the meantime.
 
         Returns:
-            The new leader, this replica if it is the target; None if it is not known yet.
+            The new leader's ID, or None if it is not known yet. If `target` is this replica,
+            its own ID.
 
         Raises:
-            NotLeaderError: This replica does not serve.
-            InvalidParameterError: `target` is not a voter of the group.
-            TransferFailedError: Nobody was ready, or one is under way already; this leader goes on.
-            CommitTimeoutError: The follower was asked but did not take over in time; it still may.
+            NotLeaderError: This replica is not the serving leader.
+            InvalidParameterError: `target` is not a voter.
+            TransferFailedError: No follower caught up, or another transfer is in progress.
+            CommitTimeoutError: The follower did not take over in time, but still may.
         """
         if self._stopped or (not self.is_serving and self._transfer is None):
             raise NotLeaderError(self.leader_id, self.term)
@@ -659,22 +664,22 @@ class RaftNode(SnapshotHost):
         deadline = self._clock.monotonic() + timeout_s
         transfer = self._transfer = Transfer(candidates, self.term, deadline)
         logger.info("handing the leadership over: term=%d target=%s", self.term, target or "any")
-        self._engine.begin_round()  # spare followers get what they lack
+        self._engine.begin_round()  # flush entries to deferred followers
         self.wake()
         return await transfer.result
 
-    # --- the engine's host ------------------------------------------------------------------
+    # --- EngineHost -------------------------------------------------------------------------
 
     def send(self, peer_id: str, message: dict[str, Any]) -> bool:
-        """Sends a message of the engine."""
+        """Send a message. Return False if it was dropped."""
         return not self._stopped and self._transport.send(peer_id, message)
 
     def buffered_bytes(self, peer_id: str) -> int:
-        """Bytes to the peer that the network has not taken."""
+        """Return the number of bytes in the peer's send buffer."""
         return self._transport.buffered_bytes(peer_id)
 
-    def answer_early(self, applied: int, ready: int) -> bool:
-        """Tells who wants to know of entries that are committed; whether applying them may wait."""
+    def notify_committed(self, applied: int, ready: int) -> bool:
+        """Notify proposers of committed entries. Return whether applying may be deferred."""
         return (
             self.is_serving
             and self._apply_error is None
@@ -683,13 +688,13 @@ class RaftNode(SnapshotHost):
         )
 
     def apply(self, entries: Sequence[Any]) -> bool:
-        """Applies committed entries and answers their proposals."""
+        """Apply committed entries and complete their proposals. Return False to retry later."""
         if self._clock.monotonic() < self._apply_blocked_until:
             return False
         try:
             results = self._machine.apply(entries)
         except DiskFullError as error:
-            # The log is safe; the state catches up when there is space again.
+            # The entries are safe in the log. The state catches up when space is available.
             if self._apply_error is None:
                 logger.warning("cannot apply committed entries: %s", error)
             self._apply_error = error
@@ -703,16 +708,16 @@ class RaftNode(SnapshotHost):
         return True
 
     def state_changed(self) -> None:
-        """Looks at role and leader after the current call has finished."""
+        """Schedule a tick to report role and leader changes outside the current engine call."""
         self.wake()
 
     def members_changed(self) -> None:
-        """Connects to whom the configuration names."""
+        """Pass the current peers to the transport."""
         if self._loop is not None and not self._stopped:
             self._transport.set_peers(self._membership.places())
 
     def awaits_followers(self) -> bool:
-        """Whether a barrier, a transfer or a learner waits for answers of followers."""
+        """Return whether a barrier, a transfer or a promotion awaits follower responses."""
         return bool(
             self._barriers
             or self._apply_barriers
@@ -721,54 +726,54 @@ class RaftNode(SnapshotHost):
         )
 
     def wake(self) -> None:
-        """Ticks once, soon."""
+        """Schedule a tick as soon as possible."""
         if self._tick_scheduled or self._stopped or self._loop is None:
             return
         self._tick_scheduled = True
         self._loop.call_soon(self._tick_if_scheduled)
 
     def wake_within(self, delay_s: float) -> None:
-        """Ticks after so long at the latest."""
+        """Schedule a tick within `delay_s` seconds."""
         if self._tick_scheduled or self._stopped or self._loop is None:
             return
         self._tick_at = min(self._tick_at, self._loop.time() + delay_s)
         if self._timer is None or self._tick_at < self._timer_at:
             self._set_timer()
 
-    # --- who may talk to us -----------------------------------------------------------------
+    # --- Peer admission ---------------------------------------------------------------------
 
     def admit(self, peer: Identity) -> None:
-        """Checks whether a replica may talk to this one; see `Membership.admit`."""
+        """Check whether a peer may connect. See `Membership.admit`."""
         if self._membership.admit(peer):
             self._engine.peers_changed()
         if peer.level is not None:
             self._levels[peer.replica_id] = peer.level
 
     def reach(self, level: int) -> None:
-        """Notes the level that the group has reached; see `Membership.reach`."""
+        """Record the group's feature level. See `Membership.set_feature_level`."""
         self._membership.reach(level)
 
     def on_reached(self, replica_id: str, raft_address: str) -> None:
-        """Notes where a replica was reached; a leader tells the others if it has moved."""
+        """Record the address at which a replica was reached. The leader replicates changes."""
         self._membership.reached(replica_id, raft_address)
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
-        """Stops for good if a peer knows that this replica must not take part any more."""
+        """Halt permanently if a peer reports that this replica was removed or replaced."""
         if self._stopped or isinstance(error, PeerRefusedError):
             return
         logger.critical("replica %s says: %s", peer_id, error)
         try:
             self._membership.fence(str(error))
         except StoreError as failure:
-            logger.error("not remembered: %s", failure)
+            logger.error("could not record the rejection on disk: %s", failure)
         self._fatal(error)
 
-    # --- events -----------------------------------------------------------------------------
+    # --- Events -----------------------------------------------------------------------------
 
     def _notice_pause(self) -> None:
-        """Tells the engine of time for which this process, or its loop, was kept from running.
+        """Extend the timeouts if the process or its event loop was stalled.
 
-        Before anything that depends on who was silent for how long.
+        Call this before any decision that depends on how long a peer has been silent.
         """
         late_s = self._clock.monotonic() - self._expected_at
         if late_s > self._pause_min_s:
@@ -779,23 +784,23 @@ class RaftNode(SnapshotHost):
             self._apply_barriers.paused(late_s)
 
     def on_message(self, peer_id: str, message: dict[str, Any]) -> None:
-        """Handles a peer's message."""
+        """Pass a peer's message to the engine."""
         if self._stopped:
             return
         try:
             self._notice_pause()
             self._engine.receive(peer_id, message)
         except ProtocolError:
-            raise  # the peer's fault: the transport closes that connection
+            raise  # the peer is at fault; the transport closes the connection
         except Exception as error:
             self._fatal(error)
 
     def on_peer_up(self, peer_id: str) -> None:
-        """Handles a new connection to a peer."""
+        """Handle a new connection to a peer."""
         self._peer_changed(partial(self._engine.peer_up, peer_id))
 
     def on_peer_down(self, peer_id: str, *, reset: bool) -> None:
-        """Handles a lost connection to a peer."""
+        """Handle a lost connection to a peer."""
         self._peer_changed(partial(self._engine.peer_down, peer_id, reset=reset))
 
     def _peer_changed(self, tell_engine: Callable[[], None]) -> None:
@@ -815,8 +820,8 @@ class RaftNode(SnapshotHost):
             self._engine.durable_changed()
         except Exception as error:
             self._fatal(error)
-        # Often the last thing that a commit has waited for: another turn of the loop first, with
-        # the sync thread at the interpreter, would cost as much as the commit itself.
+        # The local sync is often the last thing a commit waits for. Tick now: another loop
+        # iteration, competing with the sync thread for the GIL, would cost as much as the commit.
         self._tick_if_scheduled()
 
     def _tick_if_scheduled(self) -> None:
@@ -830,7 +835,7 @@ class RaftNode(SnapshotHost):
         try:
             self._notice_pause()
             self._engine.tick()
-            if not self._stopped:  # a callback may have proposed, and found the disk broken
+            if not self._stopped:  # a callback may have hit a fatal disk error
                 self._follow_leadership()
                 now = self._clock.monotonic()
                 self._majority.look(now)
@@ -840,7 +845,7 @@ class RaftNode(SnapshotHost):
                     self._apply_barriers.release(self._engine.reached_followers(), now)
                 self._advance_transfer()
                 self.changes.advance()
-        except Exception as error:  # the top of all consensus work: nothing may pass silently
+        except Exception as error:  # any unexpected error in consensus is fatal
             self._fatal(error)
         self._arm_timer()
 
@@ -849,8 +854,7 @@ class RaftNode(SnapshotHost):
             return
         delay = self._engine.next_deadline() - self._clock.monotonic()
         self._tick_at = self._loop.time() + min(max(delay, TICK_MIN_S), TICK_MAX_S)
-        # Ticks come by the thousand, and nearly all of them only put the next one off: the timer
-        # is left alone then.
+        # Most ticks only postpone the next one, so rearm the timer only to make it earlier.
         if self._timer is None or self._tick_at < self._timer_at:
             self._set_timer()
 
@@ -869,7 +873,7 @@ class RaftNode(SnapshotHost):
             self._tick()
 
     def _follow_leadership(self) -> None:
-        """Tells the listeners what changed."""
+        """Notify the listeners of leadership changes, and fail pending work if deposed."""
         engine = self._engine
         term = engine.current_term
         leading = engine.role == LEADER

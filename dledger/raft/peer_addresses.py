@@ -1,10 +1,11 @@
-"""Where the replicas of a group are, when that is not where the configuration says. Pure.
+"""Tracking of replicas whose addresses differ from the Raft configuration. No I/O.
 
-A machine comes back with another address, or all of them do. Three may know where a replica is: the
-configuration in the log, the file that this replica was started with, and the replica itself, which
-says it whenever it connects. The first one goes first, as it has worked. The others are tried where
-nobody answers, and what a replica says of itself is written into the log by the leader once it has
-been reached there: a name that only its own machine understands never gets that far.
+Any or all machines may come back with new addresses. There are three sources for a replica's
+address: the configuration in the log, the local settings, and the address that the replica
+advertises when it connects. The configuration is tried first and the others are fallbacks.
+
+The leader writes an advertised address to the log only after the replica has been reached there. A
+name that resolves only on the replica's own machine is therefore never replicated.
 """
 
 from __future__ import annotations
@@ -25,35 +26,28 @@ class _Word(NamedTuple):
 
 
 class Places:
-    """What is known of the replicas' addresses beside the configuration."""
+    """The advertised, locally configured and last reached addresses of the replicas."""
 
     def __init__(self, replica_id: str, incarnation: int, told: Configuration) -> None:
-        """Begins with what this replica was told at its start.
-
-        Args:
-            replica_id: This replica.
-            incarnation: Which life of it.
-            told: Where its own file says that the replicas are.
-        """
         self._told = {member.id: member.raft_address for member in told.members}
-        self._words: dict[str, _Word] = {}  # what each replica says of itself
-        self._reached: dict[str, str] = {}  # where each one was reached last
-        self._all_known_by: Configuration | None = None  # nobody is elsewhere than it says
+        self._words: dict[str, _Word] = {}  # by replica ID
+        self._reached: dict[str, str] = {}  # the address at which each replica was last reached
+        self._all_known_by: Configuration | None = None  # cache: no member of it has moved
         me = told.member(replica_id)
         if me is not None and me.address:
             self._words[replica_id] = _Word(incarnation, me.address, me.raft_address)
 
     def word(self, replica_id: str) -> tuple[str, str]:
-        """Returns what a replica says of itself: for clients, for replicas; empty if nothing."""
+        """Return a replica's advertised client and Raft addresses; empty strings if unknown."""
         found = self._words.get(replica_id)
         return ("", "") if found is None else found[1:]
 
     def hear(self, peer: Identity, known: Container[str]) -> bool:
-        """Takes a peer's word; True if it says something new.
+        """Record a peer's advertised addresses. Return whether they changed.
 
         Args:
-            peer: Who was admitted.
-            known: The names to remember; others are forgotten.
+            peer: An admitted peer.
+            known: The replica IDs to keep. All others are forgotten.
         """
         if not peer.address:
             return False
@@ -67,18 +61,18 @@ class Places:
         return True
 
     def reached(self, replica_id: str, raft_address: str) -> None:
-        """Notes where a replica was reached."""
+        """Record the address at which a replica was reached."""
         if self._reached.get(replica_id) != raft_address:
             self._reached[replica_id] = raft_address
             self._all_known_by = None
 
     def others(self, member: Member) -> tuple[str, ...]:
-        """Returns where a member may be if it is not where the configuration says."""
+        """Return the fallback Raft addresses of a member."""
         found = (self.word(member.id)[1], self._told.get(member.id, ""))
         return tuple(dict.fromkeys(at for at in found if at not in ("", member.raft_address)))
 
     def moved(self, configuration: Configuration) -> Member | None:
-        """Returns a member with the addresses at which it lives by now, None if all are known."""
+        """Return a member that has moved, with its new addresses, or None."""
         if configuration is self._all_known_by:
             return None
         for member in configuration.members:

@@ -1,12 +1,8 @@
-"""The seams of pysyncobj: its module-level names, its private members and its settings.
+"""The only module that depends on pysyncobj's internals.
 
-pysyncobj is pinned exactly. `check_upstream` and `check_fields` fail loudly if a private member
-that `dledger.raft.engine` relies on is gone.
-
-pysyncobj's journal seam over our log: the CommitLog itself is the Raft log.
-
-The library only ever asks for the first and the last entry through this object; ranges are
-answered by the engine from the log directly, so no list of the log exists in memory.
+It adapts the library's private members, journal, transport, clock and settings for
+`dledger.raft.engine`. The library version is pinned, and `check_upstream` and `check_fields` fail
+at start-up if a required private member is missing.
 """
 
 from __future__ import annotations
@@ -33,13 +29,17 @@ _EntryTuple = tuple[bytes, int, int]
 
 
 class LogJournal(Journal):  # type: ignore[misc]
-    """Presents a `LogStorage` as the library's journal."""
+    """A `LogStorage` presented as pysyncobj's journal, so the CommitLog is the Raft log.
+
+    The library reads only the first and last entry through the journal. The engine reads ranges
+    from the log directly, so the log is never held in memory.
+    """
 
     def __init__(self, log: LogStorage) -> None:
         self._log = log
 
     def add(self, command: Any, idx: int, term: int) -> None:
-        """Writes one entry; a stamped command is encoded for the place it gets."""
+        """Write an entry. A `StampedCommand` is first encoded with its physical offset."""
         encode = getattr(command, "encode", None)
         if encode is not None:
             command = encode(self._log.offset_end + self._log.record_header_bytes)
@@ -55,35 +55,37 @@ class LogJournal(Journal):  # type: ignore[misc]
         if item == 0:
             first = log.first_index
             return (b"", first, log.term_at(first) or 0)
-        raise InvariantError(f"the library asked the journal for {item!r}")
+        raise InvariantError(
+            f"pysyncobj requested journal item {item!r}: only 0 and -1 are supported"
+        )
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Stores term and vote; durable before any message that reflects them leaves."""
+        """Store the term and vote durably, before any message that depends on them is sent."""
         self._log.save_vote(term, votedForNodeId)
 
     def getCurrentTerm(self) -> int:
-        """Returns the stored term."""
+        """Return the stored term."""
         return self._log.term
 
     def getVotedForNodeId(self) -> str | None:
-        """Returns the stored vote."""
+        """Return the stored vote."""
         return self._log.voted_for
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Does nothing: after a restart the state machine's applied index takes its place."""
+        """Do nothing: after a restart the commit index is restored from the applied index."""
 
     def getRaftCommitIndex(self) -> int:
-        """Returns the first index; the engine raises it to the applied index at once."""
+        """Return 1. `Engine.restore` then raises the commit index to the applied index."""
         return 1
 
     def _destroy(self) -> None:
-        """Does nothing: the log belongs to the broker."""
+        """Do nothing: the broker owns the log."""
 
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2
 
 LIBRARY_VERSION_EXPECTED = "0.3.17"
-# Private members of SyncObj that this module reads, sets or overrides.
+# Private methods of SyncObj that `SyncObjAdapter` calls or overrides.
 LIBRARY_METHODS = (
     "__onMessageReceived",
     "__sendAppendEntries",
@@ -112,19 +114,19 @@ LIBRARY_FIELDS = {
     "__votesCount": "votes_granted",
 }
 
-# The clock of the engine that is running now. pysyncobj reads a module-level function; the
-# simulation runs several engines, each with a clock of its own, in one process.
+# The clock of the running engine. pysyncobj calls a module-level time function, but the simulation
+# runs several engines with separate clocks in one process.
 engine_clock: ContextVar[Clock | Moment | None] = ContextVar("dledgerengine_clock", default=None)
 
 
 class Moment:
-    """A clock that stands still while an engine does something."""
+    """A clock that stays fixed for the duration of one call into the engine."""
 
     def __init__(self, now: float) -> None:
         self.now = now
 
     def monotonic(self) -> float:
-        """Returns the time that it was set to."""
+        """Return the fixed time."""
         return self.now
 
 
@@ -143,19 +145,19 @@ def _journal_of_engine(journal_file: Any = None) -> Any:
     return _library_create_journal(journal_file)
 
 
-# Both stand-ins behave as the originals for any other user of the library in this process.
+# Both patches keep the original behaviour for other users of pysyncobj in this process.
 library.monotonicTime = _time_of_engine
 library.createJournal = _journal_of_engine
 
 
 def check_fields(engine: Any) -> None:
-    """Raises InvariantError if a private field that we use is not there."""
+    """Raise InvariantError if the library's constructor did not set a required private field."""
     missing = [name for name, alias in LIBRARY_FIELDS.items() if not hasattr(engine, alias)]
     invariant(not missing, "pysyncobj renamed private fields", missing=missing)
 
 
 def check_upstream() -> None:
-    """Raises InvariantError if pysyncobj is not the version whose private members we know."""
+    """Raise InvariantError if pysyncobj has the wrong version or lacks a required method."""
     invariant(
         LIBRARY_VERSION == LIBRARY_VERSION_EXPECTED,
         "pysyncobj has another version than the one dledger.raft was written for",
@@ -167,16 +169,17 @@ def check_upstream() -> None:
 
 
 class Peer(int, Node):  # type: ignore[misc]
-    """A replica of the group.
+    """A pysyncobj node that identifies a replica.
 
-    It is its name as a number: that is hashed and compared without a call into Python, dozens of
-    times for each entry, and alike in every process, so that seeds repeat exactly.
+    Its integer value encodes the replica ID. Hashing and comparison, which happen dozens of times
+    per entry, therefore run in C. The hash is also equal in every process, which keeps simulations
+    reproducible.
     """
 
-    id: str = ""  # in place of the library's property
+    id: str = ""  # shadows the library's property
 
     def __new__(cls, id: str) -> Self:  # noqa: A002
-        """Makes the peer of a name."""
+        """Create the peer for a replica ID."""
         peer = super().__new__(cls, int.from_bytes(id.encode()))
         object.__setattr__(peer, "id", id)
         return peer
@@ -189,19 +192,19 @@ class Peer(int, Node):  # type: ignore[misc]
 
 
 class LinkTransport(Transport):  # type: ignore[misc]
-    """The library's transport seam over ours."""
+    """A pysyncobj transport that forwards to the node's `send`."""
 
     def __init__(self, send: Callable[[str, dict[str, Any]], bool]) -> None:
         super().__init__(None, None, [])
         self._send = send
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
-        """Sends a message to a peer."""
+        """Send a message to a peer."""
         return self._send(node.id, message)
 
 
 def library_settings(config: RaftConfig, log: LogStorage) -> SyncObjConf:
-    """Returns the library's configuration. It ignores misspelt names, hence the one place."""
+    """Build pysyncobj's settings. Take care: the library ignores misspelled names."""
     return SyncObjConf(
         autoTick=False,
         journalFile=LogJournal(log),
@@ -211,7 +214,7 @@ def library_settings(config: RaftConfig, log: LogStorage) -> SyncObjConf:
         leaderFallbackTimeout=config.check_quorum_ms / 1000,
         connectionTimeout=max(3.5, config.election_timeout_max_ms / 1000),
         commandsWaitLeader=False,
-        appendEntriesBatchSizeBytes=1 << 30,  # no chunked, pickled path (defect 11)
+        appendEntriesBatchSizeBytes=1 << 30,  # disables the library's pickled chunks
         dynamicMembershipChange=False,
         useFork=False,
     )

@@ -1,4 +1,4 @@
-"""Tells whoever reads the log that the group has lost its majority, and that it has one again."""
+"""Log messages for the loss and recovery of a group's quorum."""
 
 from __future__ import annotations
 
@@ -9,31 +9,31 @@ from dledger.raft.group_configuration import Configuration
 
 logger = logging.getLogger(__name__)
 
-PATIENCE_S = 2.0  # longer than a change of leader takes
+PATIENCE_S = 2.0  # longer than a normal leader change
 
 
 class WatchedEngine(Protocol):
-    """What the watch needs of the engine."""
+    """The part of the engine that the monitor uses."""
 
     def has_leader(self) -> bool:
-        """Whether this replica leads, or hears from who does."""
+        """Return whether this replica leads or has recently heard from a leader."""
         ...
 
     def raft_leader_id(self) -> str | None:
-        """The known leader."""
+        """Return the ID of the known leader, or None."""
         ...
 
     def configuration(self) -> Configuration:
-        """Who counts."""
+        """Return the configuration in effect."""
         ...
 
     def unreached_voters(self, configuration: Configuration) -> list[str]:
-        """The voters that cannot be reached."""
+        """Return the IDs of the disconnected voters."""
         ...
 
 
 class MajorityWatch:
-    """A warning when there has been no leader for a while, and a line when there is again."""
+    """A monitor that logs once when the group stays leaderless, and again when it recovers."""
 
     def __init__(self, engine: WatchedEngine) -> None:
         self._engine = engine
@@ -41,7 +41,7 @@ class MajorityWatch:
         self._is_told = False
 
     def look(self, now: float) -> None:
-        """Looks at the engine. On every tick."""
+        """Check for a leader and log any change. Called on every tick."""
         if self._engine.has_leader():
             if self._is_told and self._since is not None:
                 leader, gone_s = self._engine.raft_leader_id(), now - self._since

@@ -1,14 +1,13 @@
-"""Raft messages over TCP: one connection per direction, dialled by the sender.
+"""TCP transport for Raft messages, with one connection per direction, dialled by the sender.
 
-A connection begins with a hello that names cluster, group, sender and receiver, the two with their
-incarnations, and the sender's data directory; the answer names the receiver's. Strangers are
-refused, and who does not belong to the group any more is told so. With TLS both sides show
-certificates of the cluster, for the host of their Raft address. A newer connection of a peer
-replaces its older one, so messages of two connections never interleave. What a peer does not take
-is bounded: above `buffer_bytes_max` messages are dropped, and the engine sends them again later
+A connection starts with a hello that names the cluster, the group, the sender and receiver with
+their incarnations, and the sender's data directory. The response names the receiver's directory.
+Unknown replicas are rejected, and removed replicas are told that they were removed. With TLS, each
+side presents a cluster certificate for the host of its Raft address.
+
+A peer's new connection replaces its old one, so messages from two connections never interleave.
+Messages are dropped while a send buffer exceeds `buffer_bytes_max`; the engine later resends them
 from the log.
-
-How a connection between two replicas begins: who the dialling one is, and whom it looks for.
 """
 
 from __future__ import annotations
@@ -56,9 +55,9 @@ DIRECTORY_ID_CHARS_MAX = 64
 
 
 class Hello(msgspec.Struct, frozen=True, kw_only=True):
-    """The first message on a connection: a length in four bytes, and this as a msgpack map.
+    """The first message on a connection: a four-byte length and a msgpack map.
 
-    Unknown fields are ignored. Those with a default came later: older releases do not say them.
+    Unknown fields are ignored. Older releases omit `level` and the fields after it.
     """
 
     version: int = HELLO_VERSION
@@ -73,15 +72,15 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
     level: int = 0
     founders: tuple[str, ...] = ()
     address: str = ""
-    dialled: str = ""  # where the receiver was reached
+    dialled: str = ""  # the address that the sender dialled
 
     def encode(self) -> bytes:
-        """Returns what is sent."""
+        """Return the encoded hello with its length prefix."""
         payload = msgspec.msgpack.encode(self)
         return len(payload).to_bytes(4, "big") + payload
 
     def identity(self) -> Identity:
-        """Returns who the sender says it is."""
+        """Return the identity that the sender claims."""
         return Identity(
             self.sender,
             self.incarnation,
@@ -93,7 +92,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def check(self, cluster: str, group: str, receiver: str) -> None:
-        """Raises ProtocolError unless it is for this replica, in this group."""
+        """Raise ProtocolError unless the version, cluster, group and receiver match."""
         for name, found, expected in (
             ("version", self.version, HELLO_VERSION),
             ("cluster", self.cluster, cluster),
@@ -109,10 +108,10 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def decode_hello(payload: bytes) -> Hello:
-    """Returns a hello without its length.
+    """Decode a hello, given without its length prefix.
 
     Raises:
-        ProtocolError: It is none.
+        ProtocolError: The payload is malformed.
     """
     try:
         return _decode(payload)
@@ -123,9 +122,9 @@ def decode_hello(payload: bytes) -> Hello:
 _decode = msgspec.msgpack.Decoder(Hello).decode
 
 
-UNREACHED_S = 5.0  # a peer that is started a little later is nothing to speak of
+UNREACHED_S = 5.0  # no warning for a peer that merely starts a little later
 
-# How an answer begins, and what it means to the one who said hello.
+# The first word of a rejection, and the error that it raises on the dialling side.
 _REFUSALS: dict[str, type[ReplicationError]] = {
     "refused": PeerRefusedError,
     "removed": ReplicaRemovedError,
@@ -135,22 +134,21 @@ _REFUSALS: dict[str, type[ReplicationError]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class TransportConfig:
-    """Identity, addresses and limits of one replica's transport.
+    """Identity, addresses and limits of a replica's transport.
 
     Attributes:
         cluster_name: Must be equal on both sides of a connection.
-        group_name: Likewise; the broker name.
-        replica_id: This replica.
-        listen_host: Address to listen on.
-        listen_port: Port to listen on; 0 takes any.
-        buffer_bytes_max: Most bytes waiting for one peer; more is dropped.
-        strangers_max: Connections whose hello has not come; one more ends the oldest of them.
-        retry_max_s: A lost connection is dialled again after a random time up to this.
-        connect_timeout_s: For connecting and for the hello, on both sides.
-        user_timeout_ms: A connection whose bytes nobody confirms for this long is given up, so
-            that a healed network is noticed at once instead of after TCP's own back-off.
-        tls: Certificates, and whether plain text is spoken too: while a group moves to TLS one
-            replica after the other.
+        group_name: The broker name. Must also be equal on both sides.
+        replica_id: This replica's name.
+        listen_host: The address to listen on.
+        listen_port: The port to listen on; 0 picks a free port.
+        buffer_bytes_max: Send buffer limit per peer. Further messages are dropped.
+        strangers_max: Maximum connections awaiting a hello. Beyond it the oldest is closed.
+        retry_max_s: Upper bound of the random delay before reconnecting.
+        connect_timeout_s: Timeout for connecting and for the hello, on both sides.
+        user_timeout_ms: A connection with data unacknowledged for this long is closed, so that
+            recovery from a partition does not wait for TCP's retransmission back-off.
+        tls: The certificates, and whether plaintext is allowed during a rolling move to TLS.
     """
 
     cluster_name: str
@@ -167,7 +165,7 @@ class TransportConfig:
 
 
 class TcpTransport:
-    """Carries messages between replicas over TCP. Satisfies `RaftTransport`."""
+    """The TCP implementation of `RaftTransport`."""
 
     def __init__(self, config: TransportConfig, random: random_module.Random) -> None:
         self._config = config
@@ -177,24 +175,24 @@ class TcpTransport:
         self._server: asyncio.Server | None = None
         self._peers: dict[str, PeerPlace] = {}
         self._dialers: dict[str, asyncio.Task[None]] = {}
-        self._complaints: dict[str, str] = {}  # what each peer was last refused for
-        self._missing: dict[str, float] = {}  # since when each one cannot be reached
+        self._complaints: dict[str, str] = {}  # last logged connection error per peer
+        self._missing: dict[str, float] = {}  # when each peer became unreachable
         self._outgoing: dict[str, _Outgoing] = {}
         self._incoming: dict[str, _Incoming] = {}
         self._accepted: dict[_Incoming, None] = {}
-        self._strangers: dict[_Incoming, asyncio.TimerHandle] = {}  # the oldest first
+        self._strangers: dict[_Incoming, asyncio.TimerHandle] = {}  # oldest first
         self._refused_last = ""
         self._dialer = Dialer()
         self._stopped = False
 
     @property
     def replica_id(self) -> str:
-        """The replica whose transport this is."""
+        """This replica's name."""
         return self._config.replica_id
 
     @property
     def silent_s(self) -> float:
-        """After how long a peer that confirms nothing counts as gone."""
+        """The time after which an unresponsive peer's connection is closed."""
         return self._config.user_timeout_ms / 1000
 
     @property
@@ -205,7 +203,7 @@ class TcpTransport:
         return int(self._server.sockets[0].getsockname()[1])
 
     async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerPlace]) -> None:
-        """Listens and begins to dial every peer.
+        """Start listening and dialling the peers.
 
         Raises:
             OSError: The address cannot be bound.
@@ -224,11 +222,10 @@ class TcpTransport:
         self.set_peers(peers)
 
     def set_peers(self, peers: Mapping[str, PeerPlace]) -> None:
-        """Dials these from now on; connections with others are closed.
+        """Replace the set of peers, closing the connections to removed ones.
 
-        One whose place has changed is another one, unless it was reached there already: the
-        receiver is told that the connection with it is down, and that it is up when it has been
-        dialled there.
+        A peer with a new incarnation or address is reported as down and redialled, unless it is
+        already connected at the new address.
         """
         loop = asyncio.get_running_loop()
         gone: list[tuple[str, _Outgoing]] = []
@@ -250,16 +247,16 @@ class TcpTransport:
         for peer_id, outgoing in gone:
             self._down(peer_id, outgoing, reset=False)
 
-    def _is_there(self, peer_id: str, place: PeerPlace | None) -> bool:
-        """Whether a peer's new place says nothing new, or just where it was reached."""
+    def _is_there(self, peer_id: str, endpoint: PeerPlace | None) -> bool:
+        """Return whether the existing connection is still valid for a peer's new endpoint."""
         before, outgoing = self._peers[peer_id], self._outgoing.get(peer_id)
-        if place is None or place.incarnation != before.incarnation:
+        if endpoint is None or endpoint.incarnation != before.incarnation:
             return False
-        is_reached = outgoing is not None and outgoing.address == place.raft_address
-        return is_reached or place.raft_address == before.raft_address
+        is_reached = outgoing is not None and outgoing.address == endpoint.raft_address
+        return is_reached or endpoint.raft_address == before.raft_address
 
     async def stop(self) -> None:
-        """Closes the listener and every connection."""
+        """Close the listener and all connections."""
         self._stopped = True
         if self._server is not None:
             await close_listener(self._server)
@@ -276,7 +273,7 @@ class TcpTransport:
             await self._server.wait_closed()
 
     def send(self, peer_id: str, message: dict[str, Any]) -> bool:
-        """Sends a message; False if the peer is not connected or does not take its bytes."""
+        """Send a message. Return False if the peer is disconnected or its buffer is full."""
         outgoing = self._outgoing.get(peer_id)
         if outgoing is None or outgoing.buffered_bytes() > self._config.buffer_bytes_max:
             return False
@@ -284,18 +281,18 @@ class TcpTransport:
         return True
 
     def buffered_bytes(self, peer_id: str) -> int:
-        """Bytes for the peer that the operating system has not taken yet."""
+        """Return the number of bytes in the peer's send buffer."""
         outgoing = self._outgoing.get(peer_id)
         return 0 if outgoing is None else outgoing.buffered_bytes()
 
     async def _keep_connected(self, peer_id: str) -> None:
         failures = 0
         while True:
-            place = self._peers[peer_id]
-            known = (place.raft_address, *place.others)
+            endpoint = self._peers[peer_id]
+            known = (endpoint.raft_address, *endpoint.others)
             text = known[failures % len(known)]
             failures += 1
-            outgoing = _Outgoing(text, self._hello(peer_id, place.incarnation, text))
+            outgoing = _Outgoing(text, self._hello(peer_id, endpoint.incarnation, text))
             try:
                 address = split_address(text)
                 if address is None:
@@ -304,7 +301,7 @@ class TcpTransport:
                     await self._dialer.connect(partial(_same, outgoing), *address)
                     _tune_socket(outgoing.transport, self._config.user_timeout_ms)
                     directory_id = await outgoing.accepted
-                self._require().admit(Identity(peer_id, place.incarnation, directory_id))
+                self._require().admit(Identity(peer_id, endpoint.incarnation, directory_id))
                 self._require().on_reached(peer_id, text)
                 self._outgoing[peer_id] = outgoing
                 self._missing.pop(peer_id, None)
@@ -321,11 +318,11 @@ class TcpTransport:
                     self._complain(peer_id, error)
                 logger.debug("connection to %s failed: %s", peer_id, error)
                 self._miss(peer_id, known, str(error) or unanswered(text))
-            except Exception as error:  # nothing ends this but its owner
+            except Exception as error:  # only cancellation may end the dial loop
                 self._complain(peer_id, error)
             finally:
                 outgoing.abort()
-                self._down(peer_id, outgoing, reset=False)  # if nobody has said so yet
+                self._down(peer_id, outgoing, reset=False)  # no effect if already reported
             await asyncio.sleep(self._random.uniform(0.02, self._config.retry_max_s))
 
     def _require(self) -> TransportReceiver:
@@ -333,18 +330,18 @@ class TcpTransport:
         return self._receiver  # type: ignore[return-value]
 
     def _complain(self, peer_id: str, error: Exception) -> None:
-        """Logs why a replica is not talked to, once for each reason."""
+        """Log a connection error, unless it repeats the previous one for this peer."""
         if self._complaints.get(peer_id) != str(error):
             self._complaints[peer_id] = str(error)
             text = f"it {error}" if isinstance(error, HandshakeError) else error
             logger.warning("no connection with replica %s: %s", peer_id, text)
 
     def _miss(self, peer_id: str, known: Sequence[str], why: str) -> None:
-        """Warns, once, of a replica that cannot be reached for a while."""
+        """Warn once when a peer has been unreachable for `UNREACHED_S`."""
         now = asyncio.get_running_loop().time()
         since = self._missing.setdefault(peer_id, now)
         if now - since >= UNREACHED_S:
-            self._missing[peer_id] = math.inf  # said
+            self._missing[peer_id] = math.inf  # already warned
             logger.warning(
                 "replica %s cannot be reached at %s: %s. Does it run, does it listen there "
                 "(listen_host), and does a firewall let the port through?",
@@ -372,50 +369,53 @@ class TcpTransport:
         return hello.encode()
 
     def check_hello(self, payload: bytes, certificate: Mapping[str, Any] | None = None) -> str:
-        """Returns the peer that sent this hello.
+        """Validate a hello and return the sender's replica ID.
 
         Args:
-            payload: The hello without its length.
-            certificate: What the peer has shown; None in plain text.
+            payload: The hello without its length prefix.
+            certificate: The peer's certificate; None on a plaintext connection.
 
         Raises:
-            ProtocolError: A stranger, or a member of another group.
-            ReplicationError: A replica that may not take part, or that looks for another life of
-                this one.
+            ProtocolError: The hello is malformed, is for another group or replica, or does not
+                match the certificate.
+            ReplicationError: The sender is not admitted, or expects another incarnation.
         """
         config, hello = self._config, decode_hello(payload)
         hello.check(config.cluster_name, config.group_name, config.replica_id)
         if certificate is not None:
-            # The authority may sign for clients too; and nobody speaks for another host.
-            place = split_address(hello.raft_address)
-            if place is None or not is_for(certificate, place[0]):
+            # The CA may also sign client certificates, so require one for the sender's Raft host.
+            endpoint = split_address(hello.raft_address)
+            if endpoint is None or not is_for(certificate, endpoint[0]):
                 text = f"{hello.sender} shows no certificate for {hello.raft_address}, its address"
                 raise ProtocolError(text)
         self._require().admit(hello.identity())
         own = self._require().identity
         if hello.to_incarnation != own.incarnation:
-            raise PeerRefusedError(f"{own.replica_id} is of incarnation {own.incarnation} by now")
+            raise PeerRefusedError(
+                f"replica {own.replica_id} is incarnation {own.incarnation}, but the peer "
+                f"expected incarnation {hello.to_incarnation}"
+            )
         if hello.dialled:
             self._require().on_reached(own.replica_id, hello.dialled)
         return hello.sender
 
     def answer(self) -> bytes:
-        """Returns what a good hello is answered with."""
+        """Return the response to an accepted hello."""
         return f"ok {self._require().identity.directory_id}\n".encode()
 
     def refuse(self, error: DLedgerError) -> bytes:
-        """Returns what a bad hello is answered with."""
+        """Log a rejected hello and return the response to it."""
         word = next((word for word, kind in _REFUSALS.items() if type(error) is kind), "refused")
         text = f"{word}: {error}"
-        # Strangers may come again and again with the same.
+        # Rejected peers keep retrying, so do not log the same reason twice in a row.
         if text != self._refused_last:
             self._refused_last = text
             logger.warning("Raft connection refused: %s", error)
         return text.encode()[: HELLO_BYTES_MAX - 1] + b"\n"
 
     def attach(self, incoming: _Incoming) -> None:
-        """Notes a connection before its hello, which must come soon."""
-        if self._stopped:  # accepted just before
+        """Register an accepted connection and start its hello timeout."""
+        if self._stopped:  # accepted just before the stop
             incoming.abort()
             return
         self._accepted[incoming] = None
@@ -428,13 +428,13 @@ class TcpTransport:
         self._strangers[incoming] = loop.call_later(timeout_s, incoming.abort)
 
     def _introduced(self, incoming: _Incoming) -> None:
-        """Waits no longer for a connection's hello."""
+        """Cancel a connection's hello timeout."""
         timer = self._strangers.pop(incoming, None)
         if timer is not None:
             timer.cancel()
 
     def replace(self, peer_id: str, incoming: _Incoming) -> None:
-        """Makes a connection the peer's one, closing its older one (defect 10)."""
+        """Make this the peer's incoming connection, and close the previous one."""
         self._introduced(incoming)
         older = self._incoming.get(peer_id)
         self._incoming[peer_id] = incoming
@@ -442,20 +442,20 @@ class TcpTransport:
             older.abort()
 
     def detach(self, incoming: _Incoming) -> None:
-        """Forgets a closed connection; the peer's process may be gone."""
+        """Unregister a closed connection. The peer's process may have died."""
         self._accepted.pop(incoming, None)
         self._introduced(incoming)
         peer_id = incoming.peer_id
         if peer_id is None or self._incoming.get(peer_id) is not incoming:
             return
         del self._incoming[peer_id]
-        # Our own connection to a dead process closes too, but perhaps a little later.
+        # Close the outgoing connection now instead of waiting for its own reset.
         outgoing = self._outgoing.get(peer_id)
         if outgoing is not None:
             outgoing.abort(reset=True)
 
     def deliver(self, peer_id: str, message: dict[str, Any]) -> None:
-        """Hands a message to the node."""
+        """Pass a message to the node."""
         if self._receiver is not None and not self._stopped:
             self._receiver.on_message(peer_id, message)
 
@@ -465,7 +465,7 @@ class TcpTransport:
             self._receiver.on_peer_up(peer_id)
 
     def _down(self, peer_id: str, outgoing: _Outgoing, *, reset: bool) -> None:
-        """Tells, once, that the connection that messages to a peer went over is no more."""
+        """Report the loss of a peer's outgoing connection, at most once."""
         if self._outgoing.get(peer_id) is not outgoing:
             return
         del self._outgoing[peer_id]
@@ -475,7 +475,7 @@ class TcpTransport:
 
 
 class _Outgoing(asyncio.Protocol):
-    """Our connection to a peer: hello, its answer, then our messages."""
+    """An outgoing connection: sends the hello, reads the response, then sends messages."""
 
     def __init__(self, address: str, hello: bytes) -> None:
         self.address = address
@@ -494,10 +494,12 @@ class _Outgoing(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self.accepted.done():
-            return  # nothing else is ever sent in this direction
+            return  # the peer sends nothing after the hello response
         self._answer += data
         if len(self._answer) > HELLO_BYTES_MAX:
-            self.accepted.set_exception(PeerRefusedError("what answers there is no replica"))
+            self.accepted.set_exception(
+                PeerRefusedError("the server at this address is not a replica")
+            )
         elif self._answer.endswith(b"\n"):
             answer = self._answer.decode(errors="replace").strip()
             if answer.startswith("ok "):
@@ -508,8 +510,7 @@ class _Outgoing(asyncio.Protocol):
             self.accepted.set_exception(self.refusal)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # An orderly or hard close by the peer's kernel means that its process went away; a
-        # timeout of ours does not.
+        # A FIN or RST from the peer suggests that its process died. A local timeout does not.
         if not self.accepted.done():
             closed = ConnectionResetError("closed before the hello was answered")
             self.accepted.set_exception(exc if isinstance(exc, HandshakeError) else closed)
@@ -529,14 +530,14 @@ class _Outgoing(asyncio.Protocol):
         if self.transport is not None:
             self.transport.abort()
         if not self.accepted.done():
-            # Never cancelled: that would end the task that waits for it, and with it all dialling.
-            self.accepted.set_exception(ConnectionAbortedError("given up"))
+            # Do not cancel the future: that would cancel the dial loop that awaits it.
+            self.accepted.set_exception(ConnectionAbortedError("connection attempt aborted"))
         if not self.accepted.cancelled():
             self.accepted.exception()  # mark as retrieved
 
 
 class _Incoming(asyncio.Protocol):
-    """A peer's connection to us: its hello, our answer, then its messages."""
+    """An incoming connection: reads the hello, responds, then receives messages."""
 
     def __init__(self, owner: TcpTransport) -> None:
         self._owner = owner
@@ -567,7 +568,7 @@ class _Incoming(asyncio.Protocol):
                 self._transport.abort()
 
     def _receive_hello(self, data: bytes) -> bytes:
-        """Takes bytes of the hello; returns those after it once it is complete."""
+        """Buffer the hello. Once it is complete, validate it and return the remaining bytes."""
         self._hello += data
         if len(self._hello) < 4:
             return b""

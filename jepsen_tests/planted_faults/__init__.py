@@ -1,5 +1,5 @@
-"""Faults planted in the brokers or in the harness itself, to see that a run finds them.
+"""Faults planted in brokers, clients or the harness to prove that the checkers detect them.
 
-Nothing here can be reached from a production process: a planted broker is another program
+Production processes cannot reach this code. A broker with a planted fault is a separate program
 (`python -m jepsen_tests.hosts.broker --plant K1`).
 """

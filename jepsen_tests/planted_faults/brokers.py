@@ -1,7 +1,7 @@
-"""Broken parts for brokers.
+"""Deliberately faulty broker components.
 
-Where a broker makes a part itself, the harness's broker process puts another class under the name
-by which brokers make it. So nothing in the product can be switched to do wrong.
+Where a broker constructs a component itself, the harness's broker process patches the class name in
+the constructing module. The product therefore needs no switches that enable faults.
 """
 
 from __future__ import annotations
@@ -52,68 +52,69 @@ _TRUSTS_ITSELF_MS = 60_000
 
 
 class CommitsAlone(Engine):
-    """K1: a leader takes for committed what it has written itself."""
+    """K1: a leader that commits entries as soon as it has written them locally."""
 
     def tick(self) -> None:
-        """Runs the engine, then commits everything."""
+        """Tick, then commit the whole log if this is the leader."""
         super().tick()
         if self.role == LEADER:
             self._advance_commit(self._log.last_index)
 
 
 class TrustsItself(RaftNode):
-    """K2: a leader that answers reads without asking whether it still leads."""
+    """K2: a leader that serves reads without confirming its leadership."""
 
     async def read_barrier(self) -> None:
-        """Asks nobody."""
+        """Check only the local role, without a heartbeat quorum."""
         if not self.is_serving:
             raise NotLeaderError(self.leader_id, self.term)
 
 
 class SwallowsSync(OsFileSystem):
-    """K6: a disk that says synced and is not, but for the first time after a file was made.
+    """K6: a disk that ignores every sync of a file except the first after its creation.
 
-    So files and their sizes survive, as they would in a drive whose cache lies. Files that are
-    replaced as a whole are spared: a replica that cannot read its vote does not start at all.
+    Files and their sizes survive, as on a drive with a volatile write cache. Files that are
+    replaced atomically are always synced, because a replica with an unreadable vote does not start
+    at all.
     """
 
     def __init__(self) -> None:
-        self._honest: set[int] = set()  # for one sync, or until they are closed
+        self._honest: set[int] = set()  # files whose next sync is real
         self._replaced: set[int] = set()
 
     def create(self, path: Path, size_bytes: int) -> int:
-        """Creates a file whose first sync is an honest one."""
+        """Create a file whose first sync is real."""
         file = super().create(path, size_bytes)
         self._honest.add(file)
         return file
 
     def open(self, path: Path) -> int:
-        """Opens a file."""
+        """Open a file, and exempt it from the fault if it is an atomic replacement."""
         file = super().open(path)
         if path.suffix == ".spare":
             self._replaced.add(file)
         return file
 
     def close(self, file: int) -> None:
-        """Closes a file."""
+        """Close a file."""
         self._honest.discard(file)
         self._replaced.discard(file)
         super().close(file)
 
     def sync(self, file: int) -> None:
-        """Does nothing, but for a new file."""
+        """Sync only new files and atomic replacements."""
         if file in self._honest or file in self._replaced:
             self._honest.discard(file)
             super().sync(file)
 
 
 class ForgetsProducers(Appender):
-    """K9: what is known of producers lives with a leader, not in the replicated state."""
+    """K9: an appender that keeps deduplication state in the leader's memory only."""
 
     _mine: set[tuple[int, int, SendIdentity]]
 
     def on_serving(self, term: int) -> None:
-        """Begins anew."""
+        """Forget all producers."""
         self._mine = set()
         super().on_serving(term)
 
@@ -133,22 +134,22 @@ class ForgetsProducers(Appender):
 
 
 class KeepsOffsets(OffsetCommits):
-    """K14: committed offsets stay in the memory of the replica that took them."""
+    """K14: a batcher that keeps committed offsets in local memory only."""
 
     def add(
         self, group: str, topic: str, queue_id: int, offset: int, callback: Committed | None = None
     ) -> None:
-        """Keeps an offset, and says that it is committed."""
+        """Store an offset in memory and report it as committed."""
         kept[group, topic, queue_id] = offset
         if callback is not None:
             callback(None)
 
 
 class RemembersOffsets(OffsetProcessor):
-    """The other half of K14."""
+    """K14: a handler that serves the offsets stored by `KeepsOffsets`."""
 
     async def query_consumer_offset(self, connection: Connection, command: Command) -> None:
-        """Answers from memory."""
+        """Respond from memory if the offset is there."""
         header = command.header(QueryConsumerOffsetHeader)
         offset = kept.get((header.consumer_group, header.topic, header.queue_id))
         if offset is None:
@@ -157,24 +158,24 @@ class RemembersOffsets(OffsetProcessor):
             connection.reply(command, 0, {"offset": str(offset)})
 
 
-kept: dict[tuple[str, str, int], int] = {}  # of this process, which is one replica
+kept: dict[tuple[str, str, int], int] = {}  # per process, and thus per replica
 
 
 class CommitsRolledBack(TransactionService):
-    """K16: some messages that are rolled back are delivered."""
+    """K16: a transaction service that delivers some rolled-back messages."""
 
     async def end(self, end: End) -> None:
-        """Takes one rollback in twenty for a commit."""
+        """Treat one rollback in twenty as a commit."""
         if not end.is_commit and random.random() < 1 / _ONE_IN:
             end = replace(end, is_commit=True)
         await super().end(end)
 
 
 class ShowsHalves(TransactionService):
-    """K16: some half messages are visible at once."""
+    """K16: a transaction service that makes some half messages visible immediately."""
 
     def open(self, header: Any, body: bytes, **more: Any) -> None:
-        """Stores one half message in twenty in its topic as well."""
+        """Also append one half message in twenty to its real topic."""
         topic = self._context.store.topic(more["topic"])
         if topic is not None and random.random() < 1 / _ONE_IN:
             plain = copy.copy(header)
@@ -207,14 +208,14 @@ class _AheadClock:
 
 
 class DeliversEarly(TimerDelivery):
-    """K17: timers go by a clock that is ahead."""
+    """K17: timer delivery with a clock that runs ahead."""
 
     def __init__(self, store: Any, raft: Any, appender: Any, clock: Clock, **more: Any) -> None:
         super().__init__(store, raft, appender, _AheadClock(clock), **more)
 
 
 class TearsBatches(Appender):
-    """K18: a batch is stored message by message."""
+    """K18: an appender that stores a batch non-atomically, one message at a time."""
 
     def append(
         self,
@@ -227,7 +228,7 @@ class TearsBatches(Appender):
         rider: Rider | None = None,
         leave: Callable[[], None] | None = None,
     ) -> bool:
-        """Appends the first message, and the others each when the one before it is stored."""
+        """Append the first message now, and each further one after its predecessor is stored."""
         if len(messages) < 2 or rider is not None:
             return super().append(
                 topic, queue_id, messages, callback, identity, rider=rider, leave=leave
@@ -258,7 +259,7 @@ class TearsBatches(Appender):
 
 
 def _one_by_one(messages: Messages) -> Sequence[EncodedMessage]:
-    """Returns messages that came by column as if they had come one by one."""
+    """Split a uniform batch into individually encoded messages."""
     if not isinstance(messages, MessageRun):
         return messages
     positions = messages.positions(0)
@@ -268,15 +269,15 @@ def _one_by_one(messages: Messages) -> Sequence[EncodedMessage]:
 
 
 def _grants_all(_rows: RowChanges, command: LockQueues) -> list[tuple[str, int]]:
-    """K15: a lock is given to whoever asks."""
+    """K15: grant every requested lock, regardless of its owner."""
     return list(command.queues)
 
 
 def _put(right: type[Any], broken: type[Any]) -> MakeBroker:
-    """Puts a class in the place of another, wherever parts of this process's brokers make it.
+    """Replace a class in every loaded broker module that imports it.
 
     Raises:
-        LookupError: Nothing makes it.
+        LookupError: No broker module imports the class.
     """
     makers = [
         module
@@ -286,7 +287,7 @@ def _put(right: type[Any], broken: type[Any]) -> MakeBroker:
         and getattr(module, right.__name__, None) is right
     ]
     if not makers:
-        raise LookupError(f"no part of a broker makes {right.__name__}")
+        raise LookupError(f"no broker module imports {right.__name__}")
     for module in makers:
         setattr(module, right.__name__, broken)
     return Broker

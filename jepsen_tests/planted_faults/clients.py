@@ -1,4 +1,4 @@
-"""Broken parts for clients."""
+"""Deliberately faulty client components."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from jepsen_tests.workloads.recorder import Recorder
 
 
 class CommitsFirst(Member):
-    """K13: takes a message for done, and commits, before it begins to work on it."""
+    """K13: a consumer that acknowledges and commits a message before processing it."""
 
     async def process(self, consumer: AsyncPushConsumer, name: str, delivery: Delivery) -> None:
-        """Finishes, then works."""
+        """Acknowledge the message, then process it."""
         value = self.note_delivered(name, delivery)
         consumer.reader.deliveries.finish(delivery)
         if delivery.message.queue_offset % 64 == 0:
@@ -25,20 +25,20 @@ class CommitsFirst(Member):
 
 
 class CallsUnknownFailed(Recorder):
-    """K12: a client that reports a time-out as a failure."""
+    """K12: a client that reports a timeout as a definite failure."""
 
     def note(self, kind: str, status: Status, record: Record) -> None:
-        """Writes what is unknown as failed."""
+        """Record an unknown outcome as a failure."""
         if status == "info" and isinstance(record, Append | BatchAppend):
             record.status = status = "fail"
         super().note(kind, status, record)
 
 
 def recorder_class(plant: str) -> type[Recorder]:
-    """Returns the class of what writes the history: a broken one if it is planted."""
+    """Return the history recorder class for the given planted fault."""
     return CallsUnknownFailed if plant == "K12" else Recorder
 
 
 def member_class(plant: str) -> type[Member]:
-    """Returns the class of members: a broken one if it is planted."""
+    """Return the consumer group member class for the given planted fault."""
     return CommitsFirst if plant == "K13" else Member

@@ -1,7 +1,7 @@
-"""K3: a version of the Raft library that forgets its term and vote when it is restarted.
+"""K3: a pysyncobj release that forgets its term and vote on restart.
 
-The scenario needs no broken network: a replica that was away comes back after the others have been
-restarted. Their terms began anew, so its older log counts as the newer one, and overwrites theirs.
+No network fault is needed. One replica stays down while the others restart, and their terms start
+again from 0. When the replica returns, its stale log has the higher term and overwrites theirs.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ _PAUSE_S = 0.05
 
 
 def interpreter(folder: Path) -> Path:
-    """Returns an interpreter with that version of the library, made at the first time.
+    """Return the interpreter of a virtual environment with that release, creating it if needed.
 
     Raises:
-        HarnessError: It cannot be installed.
+        HarnessError: The release cannot be installed.
     """
     home = folder / f"pysyncobj-{VERSION}"
     python = home / "bin" / "python"
@@ -56,10 +56,10 @@ def interpreter(folder: Path) -> Path:
 
 
 def run_stock(folder: Path, python: Path, say: Callable[[str], None]) -> Verdict:
-    """Runs the scenario with an interpreter's version of the library, and judges it.
+    """Run the scenario with the given interpreter's pysyncobj and check the history.
 
     Raises:
-        HarnessError: The replicas did not come to a leader.
+        HarnessError: The replicas did not elect a leader.
     """
     folder.mkdir(parents=True, exist_ok=True)
     run = _StockRun(folder, python, say)
@@ -85,7 +85,7 @@ class _Node:
         )
 
     def ask(self, question: dict[str, Any]) -> dict[str, Any]:
-        """Returns the answer to a question; without one, an error."""
+        """Send a request and return the response, or an error if the process is gone."""
         child = self._child
         if child.stdin is None or child.stdout is None:
             return {"error": "no pipes"}
@@ -99,7 +99,7 @@ class _Node:
         return found
 
     def kill(self) -> None:
-        """Ends it by SIGKILL."""
+        """Kill the process with SIGKILL."""
         self._child.kill()
         self._child.wait()
         for pipe in (self._child.stdin, self._child.stdout):
@@ -109,7 +109,7 @@ class _Node:
 
 
 class _StockRun:
-    """The scenario."""
+    """One run of the K3 scenario."""
 
     def __init__(self, folder: Path, python: Path, say: Callable[[str], None]) -> None:
         self._folder = folder
@@ -122,7 +122,7 @@ class _StockRun:
         self._faults = 0
 
     def execute(self) -> None:
-        """Writes in high terms, restarts two in low ones and writes, then lets the third back."""
+        """Write in a high term, restart two replicas and write again, then start the third."""
         self._writer.write(Meta(workload="stock", nodes=list(_NODES), acks_min=_VALUES))
         self._start(*_NODES)
         for _ in range(_TERMS):
@@ -145,7 +145,7 @@ class _StockRun:
         self._final()
 
     def stop(self) -> None:
-        """Ends everything."""
+        """Kill all replicas and close the history."""
         for node in self._nodes.values():
             node.kill()
         self._nodes.clear()
@@ -174,7 +174,7 @@ class _StockRun:
         self._say(f"K3 killed {', '.join(names)}")
 
     def _leader(self) -> str:
-        """Returns the leader that all that run agree on."""
+        """Wait until all running replicas agree on a leader, and return its name."""
         names = {address: name for name, address in self._addresses.items()}
         deadline = time.monotonic() + _LEADER_S
         while time.monotonic() < deadline:

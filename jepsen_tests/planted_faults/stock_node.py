@@ -1,9 +1,9 @@
-"""K3: one replica of a list, on the Raft library as it is: its own journal and transport.
+"""K3: one replica of a list on unmodified pysyncobj, with its own journal and transport.
 
-Run by an interpreter that has a version of it: `python stock_node.py ME PEER,PEER JOURNAL`. Reads
-one JSON object a line and answers each with one:
+Run it with an interpreter that has pysyncobj: `python stock_node.py ME PEER,PEER JOURNAL`. It reads
+one JSON request per line and writes one JSON response for each:
 
-    {"append": value}   {"offset": n} once the library calls it done, else {"error": code}
+    {"append": value}   {"offset": n} once the library reports success, else {"error": code}
     {"look": true}      {"leader": address or null, "term": n, "values": [...]}
 """
 
@@ -36,13 +36,13 @@ class ReplicatedList(SyncObj):  # type: ignore[misc]
 
     @replicated  # type: ignore[untyped-decorator]
     def append(self, value: int) -> int:
-        """Appends a value; returns its offset."""
+        """Append a value and return its offset."""
         self.values.append(value)
         return len(self.values) - 1
 
 
 def main() -> None:
-    """Answers until standard input ends."""
+    """Serve requests until standard input ends."""
     me, peers, journal = sys.argv[1:4]
     replica = ReplicatedList(me, peers.split(","), journal)
     for line in sys.stdin:

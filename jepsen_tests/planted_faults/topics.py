@@ -1,4 +1,4 @@
-"""Broken parts for brokers: topics that change under a group that reads them."""
+"""Deliberate broker faults that affect topics changed while a consumer group reads them."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from broker.topics import catalog, changes
 
 
 def forgets_beginnings() -> type[Broker]:
-    """K21: groups that know a topic are not told where they begin in its new queues."""
+    """K21: omit the initial offsets of existing consumer groups in a topic's new queues."""
     for module in (catalog, changes):
         _replace(module, "encode_beginnings", lambda *_: [])
     return Broker
 
 
 def forgets_lives() -> type[Broker]:
-    """K22: a topic that is created again begins at offset 0, as if it had never been there."""
+    """K22: restart a re-created topic at offset 0, ignoring its previous generation."""
     _replace(state_machine, "begin_life", lambda *_: None)
     return Broker
 
 
 def _replace(module: Any, name: str, broken: Any) -> None:
-    getattr(module, name)  # it is still called so
+    getattr(module, name)  # fail if the name no longer exists
     setattr(module, name, broken)

@@ -1,7 +1,7 @@
-"""Positive controls: faults planted by injected components, each of which must be found.
+"""Positive controls: planted faults that the simulation must detect.
 
-A check that cannot fail shows nothing. None of this is a switch in production code: engines, logs,
-machines, disks and clients are replaced by subclasses that lack one rule.
+They prove that the checks can fail. Production code has no switches for them: engines, logs, state
+machines, disks and clients are replaced by subclasses that each break one rule.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from store.log.vote_file import Vote
 
 @dataclass(frozen=True)
 class Control:
-    """One planted fault. Which faults of the network and the machines a run has is the seed's.
+    """A planted fault. The seed still determines the network and machine faults of a run.
 
-    `aim` says what else a run needs for it to matter, where that comes together rarely.
+    `aim` adjusts the plan if the fault shows only under rare conditions.
     """
 
     text: str
@@ -53,11 +53,11 @@ class Control:
     aim: Callable[[Plan], Plan] = lambda plan: plan
 
 
-# --- the engine without one of its mending rules ------------------------------------------------
+# --- Engines that break one rule (see dledger.raft.engine) --------------------------------------
 
 
 class NextIndexGoesBack(Engine):
-    """Without rule (a): a success reply moves `nextIndex` back over what is in flight."""
+    """Without rule (a): a success response moves `next_index` back over in-flight entries."""
 
     def _on_success(self, node: Any, progress: Any, index: int, now: float) -> None:
         progress.confirmed(index, now)
@@ -66,7 +66,7 @@ class NextIndexGoesBack(Engine):
 
 
 class TruncatesOnEveryAppend(Engine):
-    """Without rule (b): what an append repeats, and all after it, is cut and written again."""
+    """Without rule (b): a duplicate append truncates the log and rewrites its entries."""
 
     def _entries_to_write(self, entries: Any) -> Any:
         return entries
@@ -76,14 +76,14 @@ class TruncatesOnEveryAppend(Engine):
 
 
 class CommitsUnmatched(Engine):
-    """Without rule (c): the leader's commit index counts for whatever lies in this log."""
+    """Without rule (c): the leader's commit index also covers unmatched local entries."""
 
     def _clamped_commit(self, message: dict[str, Any]) -> int:
         return int(min(message["commit_index"], self._log.last_index))
 
 
 class GoesBackOneByOne(Engine):
-    """Without rule (d): after a mismatch one index a heartbeat."""
+    """Without rule (d): after a mismatch the leader goes back one index per heartbeat."""
 
     def _mismatch_hint(self, previous: int) -> int:
         return previous
@@ -101,24 +101,24 @@ class GoesBackOneByOne(Engine):
 
 
 class BelievesOldReplies(Engine):
-    """Without rule (e): replies to an earlier leadership count."""
+    """Without rule (e): responses from earlier terms are counted."""
 
     def _is_current(self, message: dict[str, Any]) -> bool:
         return True
 
 
 class CommitsWithPieces(Engine):
-    """Without rule (f): a piece of a snapshot moves the commit index, as in the library."""
+    """Without rule (f): a snapshot piece advances the commit index, as in pysyncobj."""
 
     def _on_snapshot_piece(self, node: Any, message: dict[str, Any]) -> None:
         super()._on_snapshot_piece(node, message)
         if message["term"] == self.current_term:
-            # The library's leader sends its commit index along; ours names a lower one.
+            # pysyncobj sends its commit index here. The applied index is a lower bound for it.
             self._advance_commit(min(message["applied_index"], self._log.last_index))
 
 
 class ConfirmsBeforeDurable(Engine):
-    """Confirms what is only written."""
+    """A follower that acknowledges entries before they are durable."""
 
     def _send_ack(self) -> None:
         ack = self._ack
@@ -133,7 +133,7 @@ class ConfirmsBeforeDurable(Engine):
 
 
 class CountsItselfUnsynced(Engine):
-    """A leader counts its own log before it is durable, and so do its followers."""
+    """A leader that counts itself in the quorum before its own log is durable."""
 
     def _advance_match_index(self, node: Any) -> None:
         match = self.match_index
@@ -141,7 +141,7 @@ class CountsItselfUnsynced(Engine):
 
 
 class VotesForAnyone(Engine):
-    """Grants votes and pre-votes to logs that lack entries of its own."""
+    """A voter that grants votes and pre-votes to candidates with outdated logs."""
 
     def _on_message(self, node: Any, message: dict[str, Any]) -> None:
         if message["type"] in ("pre_vote", "request_vote"):
@@ -149,11 +149,11 @@ class VotesForAnyone(Engine):
         super()._on_message(node, message)
 
 
-# --- nodes, logs and machines -------------------------------------------------------------------
+# --- Nodes, logs and state machines -------------------------------------------------------------
 
 
 class EagerNode(RaftNode):
-    """Acknowledges what the leader has written, without waiting for anybody."""
+    """A leader that acknowledges a write without waiting for a quorum."""
 
     async def submit(self, command: Any) -> object:
         self.propose(command, lambda _result, _error: None)
@@ -163,7 +163,7 @@ class EagerNode(RaftNode):
 
 
 class EarlyOffsets(RaftNode):
-    """Gives out offsets before replication and does not take back those of lost proposals."""
+    """A leader that assigns offsets before replication and keeps those of lost proposals."""
 
     _next_offset: int | None = None
 
@@ -176,22 +176,22 @@ class EarlyOffsets(RaftNode):
         return offset, result[1]
 
 
-_answer_early = RaftNode.answer_early
+_notify_committed = RaftNode.notify_committed
 
 
 def _answer_what_is_written(self: RaftNode, applied: int, _ready: int) -> bool:
-    """Answers early up to the end of the log, not up to what is committed."""
-    return _answer_early(self, applied, self._log.last_index)
+    """Notify proposers up to the end of the log instead of the commit index."""
+    return _notify_committed(self, applied, self._log.last_index)
 
 
 def _no_checksum(_data: Any, _start: int = 0) -> int:
-    """Every checksum is right."""
+    """Return a constant, so that every checksum matches."""
     return 0
 
 
 @contextmanager
 def without_checksums() -> Iterator[None]:
-    """Lets the log's records, written and read, have no checksum."""
+    """Disable record checksums for both writing and reading."""
     module: Any = record
     real, module.crc32 = module.crc32, _no_checksum
     try:
@@ -201,19 +201,19 @@ def without_checksums() -> Iterator[None]:
 
 
 class EagerServer(RaftServer):
-    """Runs an `EagerNode`."""
+    """A server that runs an `EagerNode`."""
 
     node_class = EagerNode
 
 
 class EarlyOffsetsServer(RaftServer):
-    """Runs an `EarlyOffsets` node."""
+    """A server that runs an `EarlyOffsets` node."""
 
     node_class = EarlyOffsets
 
 
 class ForgetsVote(RaftServer):
-    """Term and vote are gone after a restart, as if never stored."""
+    """A server that loses its term and vote on restart."""
 
     def open_log(self) -> CommitLog:
         log = super().open_log()
@@ -222,7 +222,7 @@ class ForgetsVote(RaftServer):
 
 
 class ForgetsTail(RaftServer):
-    """The newest entries are gone after a restart."""
+    """A server that loses its newest entries on restart."""
 
     def open_log(self) -> CommitLog:
         log = super().open_log()
@@ -233,7 +233,7 @@ class ForgetsTail(RaftServer):
 
 
 class SwapsNeighbours(ListMachine):
-    """Applies two entries of one turn in the other order, on one replica."""
+    """A state machine that swaps the last two entries of a batch, on one replica only."""
 
     def apply(self, entries: Sequence[Any]) -> list[object]:
         results = super().apply(entries)
@@ -244,16 +244,16 @@ class SwapsNeighbours(ListMachine):
 
 
 class SwappingServer(RaftServer):
-    """Runs a `SwapsNeighbours` machine."""
+    """A server that runs a `SwapsNeighbours` state machine."""
 
     machine_class = SwapsNeighbours
 
 
-# --- clients ------------------------------------------------------------------------------------
+# --- Clients ------------------------------------------------------------------------------------
 
 
 class ReadsLocally(RaftClients):
-    """Reads from whoever believes to lead, without a barrier."""
+    """Clients that read from any self-declared leader without a read barrier."""
 
     async def barrier(self, node: RaftNode) -> None:
         if not node.is_serving:
@@ -261,7 +261,7 @@ class ReadsLocally(RaftClients):
 
 
 class CallsUnknownFailed(RaftClients):
-    """Reports an unknown outcome as a failure."""
+    """Clients that report an unknown outcome as a definite failure."""
 
     async def append(self, host: Host, process: int, value: int, padding: int) -> bool:
         known = await super().append(host, process, value, padding)
@@ -272,7 +272,7 @@ class CallsUnknownFailed(RaftClients):
 
 
 class RetriesBlindly(RaftClients):
-    """Sends a value again after an unknown outcome, as if nothing had happened."""
+    """Clients that retry after an unknown outcome without deduplication."""
 
     async def append(self, host: Host, process: int, value: int, padding: int) -> bool:
         history = self._world.history
@@ -286,7 +286,7 @@ class RetriesBlindly(RaftClients):
         if isinstance(first, Append) and isinstance(last, Append):
             last.inv = first.inv
             if last.status == "fail":
-                last.status = "info"  # of the first attempt
+                last.status = "info"  # the first attempt may have succeeded
         return known
 
 
@@ -336,60 +336,66 @@ def _stock(settings: Settings) -> None:
 
 
 CONTROLS: dict[str, Control] = {
-    "stock-pysyncobj": Control("K4: pysyncobj 0.3.17 as it comes, in place of ours", _stock),
+    "stock-pysyncobj": Control("K4: unmodified pysyncobj 0.3.17 in place of our engine", _stock),
     "answers-uncommitted": Control(
-        "with a committed send, those behind it are answered too",
-        _around(exchanged((RaftNode, "answer_early", _answer_what_is_written))),
+        "uncommitted sends are acknowledged along with a committed one",
+        _around(exchanged((RaftNode, "notify_committed", _answer_what_is_written))),
         "broker",
     ),
-    "rule-a": Control("(a): a success reply moves nextIndex back", _engine(NextIndexGoesBack)),
-    "rule-b": Control("(b): every append cuts the log", _engine(TruncatesOnEveryAppend)),
-    "rule-c": Control("(c): commit index not clamped to what matches", _engine(CommitsUnmatched)),
-    "rule-d": Control("(d): after a mismatch one index a heartbeat", _engine(GoesBackOneByOne)),
+    "rule-a": Control("(a): a success response moves next_index back", _engine(NextIndexGoesBack)),
+    "rule-b": Control("(b): every append truncates the log", _engine(TruncatesOnEveryAppend)),
+    "rule-c": Control("(c): unmatched entries are committed", _engine(CommitsUnmatched)),
+    "rule-d": Control(
+        "(d): log repair goes back one index per heartbeat", _engine(GoesBackOneByOne)
+    ),
     "rule-e": Control(
-        "(e): replies of earlier terms count",
+        "(e): responses from earlier terms are counted",
         _engine(BelievesOldReplies),
         aim=aimed(weights={"return": 1.0}, replicas=5, heartbeat_ms=75, seconds=15.0),
     ),
     "rule-f": Control("(f): a snapshot piece moves the commit index", _engine(CommitsWithPieces)),
     "confirm-unsynced": Control(
-        "followers confirm what is only written", _engine(ConfirmsBeforeDurable)
+        "followers acknowledge entries before they are durable", _engine(ConfirmsBeforeDurable)
     ),
     "count-unsynced": Control(
-        "the leader counts itself before it is durable there", _engine(CountsItselfUnsynced)
+        "the leader counts itself before its log is durable", _engine(CountsItselfUnsynced)
     ),
-    "vote-anyone": Control("votes whatever the candidate's log", _engine(VotesForAnyone)),
-    "ack-before-quorum": Control("K1: acknowledges what is written locally", _server(EagerServer)),
+    "vote-anyone": Control(
+        "votes are granted regardless of the candidate's log", _engine(VotesForAnyone)
+    ),
+    "ack-before-quorum": Control(
+        "K1: writes are acknowledged without a quorum", _server(EagerServer)
+    ),
     "local-read": Control("K2: reads without a barrier", _clients(ReadsLocally)),
-    "vote-forgotten": Control("K5: term and vote gone after a restart", _server(ForgetsVote)),
-    "sync-swallowed": Control("K6: the disks report syncs they have not done", _ignore_syncs),
+    "vote-forgotten": Control("K5: term and vote are lost on restart", _server(ForgetsVote)),
+    "sync-swallowed": Control("K6: disks ignore syncs", _ignore_syncs),
     "no-checksums": Control("K7: records without CRC", _no_checksums),
-    "tail-forgotten": Control("K8: newest entries gone after a restart", _server(ForgetsTail)),
-    "blind-retry": Control("K9: a retry that duplicates", _clients(RetriesBlindly)),
+    "tail-forgotten": Control("K8: the newest entries are lost on restart", _server(ForgetsTail)),
+    "blind-retry": Control("K9: retries are not deduplicated", _clients(RetriesBlindly)),
     "offset-reuse": Control(
-        "K10: offsets given out before replication", _server(EarlyOffsetsServer)
+        "K10: offsets are assigned before replication", _server(EarlyOffsetsServer)
     ),
-    "swapped": Control("K11: one replica applies neighbours swapped", _server(SwappingServer)),
+    "swapped": Control("K11: one replica swaps adjacent entries", _server(SwappingServer)),
     "unknown-as-failed": Control(
-        "K12: unknown outcomes called failures", _clients(CallsUnknownFailed)
+        "K12: unknown outcomes are reported as failures", _clients(CallsUnknownFailed)
     ),
     "producers-forgotten": Control(
-        "K9: the table of producers' sends is lost at a change of leader",
+        "K9: producer state is lost on a leader change",
         _forget_producers,
         "broker",
     ),
     "commit-early": Control(
-        "K14: a committed offset is answered before it is replicated",
+        "K14: an offset commit is acknowledged before it is replicated",
         _around(commits_early),
         "broker",
     ),
     "half-visible": Control(
-        "K16: one half message of eight is stored as an ordinary one",
+        "K16: one half message in eight is stored as an ordinary message",
         _around(shows_halves),
         "broker",
     ),
     "delay-early": Control(
-        "K17: the leader takes timers for due 400 ms early", _around(delivers_early), "broker"
+        "K17: the leader fires timers 400 ms early", _around(delivers_early), "broker"
     ),
 }
 

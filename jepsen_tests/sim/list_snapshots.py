@@ -1,8 +1,7 @@
-"""Snapshots of the raft layer's list, and what lets its log drop old segments.
+"""Snapshots and log compaction for the raft layer's list of numbers.
 
-They stand in for `broker.disk.snapshot_install` and `broker.disk.retention`: what they promise is
-the
-same (a crash leaves the old log and state or the new ones), what is behind it is a list of numbers.
+They replace `broker.disk.snapshot_install` and `broker.disk.retention`, with the same guarantee: a
+crash leaves either the old log and state or the new ones.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _State = tuple[int, list[int]]
 
 
 class ListState:
-    """Applied numbers. Lives on the machine, as an LMDB file in the page cache does."""
+    """The applied numbers. Like LMDB in the page cache, they survive a kill but not power loss."""
 
     def __init__(self, applied_index: int = 0, values: list[int] | None = None) -> None:
         self.applied_index = applied_index
@@ -35,15 +34,15 @@ class ListState:
 
 @dataclass
 class Shelf:
-    """What a machine's disk keeps of snapshots; synced, so that nothing of it is ever lost."""
+    """A host's snapshot storage, modelled as always durable."""
 
     newest: tuple[int, bytes] | None = None
-    installing: bytes | None = None  # the record that the log must begin with
+    installing: bytes | None = None  # the first record of the new log
     catch_up_index: int = 0
 
 
 def shelf_of(host: Host) -> Shelf:
-    """Returns a machine's snapshots."""
+    """Return a host's snapshot storage, creating it if needed."""
     shelf: Shelf | None = getattr(host, "shelf", None)
     if shelf is None:
         shelf = Shelf()
@@ -52,7 +51,7 @@ def shelf_of(host: Host) -> Shelf:
 
 
 def load_state(host: Host) -> ListState:
-    """Returns what is applied on a machine: after a loss of power, the newest snapshot."""
+    """Return a host's applied state, which reverts to the newest snapshot after a power loss."""
     boot, state = getattr(host, "list_state", (-1, None))
     if boot != host.boots or state is None:
         newest = shelf_of(host).newest
@@ -62,11 +61,11 @@ def load_state(host: Host) -> ListState:
 
 
 def finish_installation(host: Host, directory: Any, config: StoreConfig) -> int | None:
-    """Ends an installation that a crash has interrupted; returns up to where, None without one."""
+    """Finish an interrupted installation and return its applied index, or None if there is none."""
     shelf = shelf_of(host)
     if shelf.installing is None or shelf.newest is None:
         return None
-    with store_errors(directory):  # as the product does
+    with store_errors(directory):  # as the broker does
         reset_directory(host.disk.files, directory, config, shelf.installing)
     state = load_state(host)
     _replace(host, state, shelf)
@@ -96,11 +95,11 @@ class Reader:
         self._data = data
 
     def read(self, position: int, size_bytes: int) -> bytes:
-        """Returns a piece."""
+        """Return a piece."""
         return self._data[position : position + size_bytes]
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing: no file is open."""
 
 
 class Writer:
@@ -112,20 +111,20 @@ class Writer:
 
     @property
     def position(self) -> int:
-        """Bytes stored."""
+        """The number of bytes stored."""
         return len(self.data)
 
     def write(self, data: bytes) -> None:
-        """Stores a piece."""
+        """Store a piece."""
         self.data += data
 
     def abort(self) -> None:
-        """Throws it away."""
+        """Discard the received data."""
         self.data = b""
 
 
 class ListSnapshots:
-    """The snapshots of one replica. Satisfies `SnapshotExchange`."""
+    """The simulated `SnapshotExchange` of one replica."""
 
     def __init__(
         self,
@@ -147,13 +146,14 @@ class ListSnapshots:
 
     @property
     def catch_up_index(self) -> int:
-        """How far the state may be ahead of the log; 0: not at all."""
+        """The highest index at which the state may be ahead of the log; 0 if it may not."""
         return self._shelf.catch_up_index
 
     def compact(self, keep: int) -> int:
-        """Takes a snapshot and drops segments from the front, but for `keep` entries.
+        """Take a snapshot and compact the log, keeping `keep` applied entries.
 
-        Returns how many segments went.
+        Returns:
+            The number of segments removed.
         """
         log, state = self._log, self._state
         if not state.applied_index or self._shelf.catch_up_index:
@@ -167,12 +167,12 @@ class ListSnapshots:
         return len(removal.segments)
 
     def open_newest(self) -> Reader | None:
-        """Returns the newest snapshot."""
+        """Open the newest snapshot, or return None if there is none."""
         newest = self._shelf.newest
         return None if newest is None else Reader(*newest)
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> Writer:
-        """Begins to receive one."""
+        """Start receiving a snapshot."""
         return Writer(applied_index, size_bytes, crc)
 
     def install(
@@ -182,17 +182,19 @@ class ListSnapshots:
         may_install: Callable[[], bool],
         done: Callable[[int | None, DLedgerError | None], None],
     ) -> None:
-        """Replaces log and state, a moment later."""
+        """Replace the log and the state after a simulated delay."""
 
         def run() -> None:
             applied_index, size, crc = writer.key
             if (len(writer.data), zlib.crc32(writer.data)) != (size, crc):
-                done(None, RemoteProtocolError("damaged on its way"))
+                done(None, RemoteProtocolError("the snapshot was corrupted in transit"))
                 return
             shelf = self._shelf
             try:
                 if not may_install():
-                    raise TransferFailedError("the log has gone on; no snapshot is needed")
+                    raise TransferFailedError(
+                        "the log has advanced; the snapshot is no longer needed"
+                    )
                 shelf.newest, shelf.installing = (applied_index, writer.data), record
                 self._log.reset_to(record)
             except DLedgerError as error:

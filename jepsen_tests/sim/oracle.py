@@ -1,4 +1,4 @@
-"""What must hold at every moment, whatever the faults: checked as it happens, not at the end."""
+"""Raft safety invariants, checked continuously while the simulation runs."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from dledger.checksum import crc32
 from dledger.raft.group_configuration import CONFIGURATION_TYPE, decode_entry
 from jepsen_tests.sim.loop import VirtualLoop
 
-MESSAGES_MAX = 4000  # from one replica to another within a second; the busiest send some hundred
+MESSAGES_MAX = 4000  # per sender, receiver and second; normal peaks are a few hundred
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A broken rule: what, when (virtual seconds since the start), and its witnesses."""
+    """A violated rule, with its time in virtual seconds since the start and a description."""
 
     rule: str
     at_s: float
@@ -23,35 +23,36 @@ class Violation:
 
 
 class Oracle:
-    """Sees every application, election and acknowledgement of a group."""
+    """An omniscient observer of a group's applied entries, elections and acknowledgements."""
 
     def __init__(self, loop: VirtualLoop, start_s: float, replicas: Sequence[str]) -> None:
         self._loop = loop
-        self._everybody = tuple(replicas)  # who the group begins with
-        self._logs: dict[str, Any] = {}  # the newest that each replica has opened
-        self._boots: dict[str, int] = {}  # of its machine at that time
-        self._held: dict[str, dict[int, int]] = {}  # terms of the entries in each of them
-        self._voters: dict[tuple[int, int], tuple[str, ...]] = {}  # by a configuration's place
-        self._installed: dict[str, int] = {}  # up to where a state may be ahead of its log
-        self._truncating: dict[str, int] = {}  # what a truncation under way leaves
+        self._everybody = tuple(replicas)  # the initial members
+        self._logs: dict[str, Any] = {}  # the log that each replica opened last
+        self._boots: dict[str, int] = {}  # the host's boot count when the log was opened
+        self._held: dict[str, dict[int, int]] = {}  # per replica: entry index to term
+        # by a configuration's (index, term)
+        self._voters: dict[tuple[int, int], tuple[str, ...]] = {}
+        self._installed: dict[str, int] = {}  # applied index of the last installed snapshot
+        self._truncating: dict[str, int] = {}  # last index after a truncation in progress
         self._start_s = start_s
         self.violations: list[Violation] = []
-        # By index: term and checksum of the entry, who applied it first, and in which term he was.
+        # By index: the entry's term and checksum, the first process to apply it, and its term then.
         self._committed: dict[int, tuple[int, int, str, int]] = {}
         self._leaders: dict[int, str] = {}
-        self._acknowledged: dict[int, int] = {}  # the newest entry, by the term it was stored in
+        self._acknowledged: dict[int, int] = {}  # highest acknowledged index, by entry term
         self._commit: dict[str, int] = {}
         self._terms: dict[str, int] = {}
-        self._votes: dict[str, tuple[int, str]] = {}  # the newest that each replica has given
-        self._sent: dict[tuple[str, str], int] = {}  # in the newest second,
-        self._sent_until = 0  # which ends then
+        self._votes: dict[str, tuple[int, str]] = {}  # each replica's latest (term, candidate)
+        self._sent: dict[tuple[str, str], int] = {}  # message counts in the current second
+        self._sent_until = 0  # end of the current second
         self._appends: set[tuple[str, str, int]] = set()
         self.applied_count = 0
         self.elections = 0
         self.installations = 0
 
     def forget(self, replica: str) -> None:
-        """A replica has begun anew, with nothing and as somebody else."""
+        """Forget a replica that was wiped and rejoins as a new incarnation."""
         known: Any
         for known in (
             self._logs,
@@ -65,13 +66,13 @@ class Oracle:
             known.pop(replica, None)
 
     def violated(self, rule: str, text: str) -> None:
-        """Notes a violation; the first ones tell the story."""
+        """Record a violation. Only the first 20 are kept."""
         if len(self.violations) < 20:
             at_s = self._loop.time() - self._start_s
             self.violations.append(Violation(rule, round(at_s, 4), text))
 
     def applied(self, process: str, before: int, entries: Sequence[Any]) -> None:
-        """Entries were applied: in order, and the same ones everywhere."""
+        """Check that entries are applied in order and match on all replicas."""
         expected = max(before, 1) + 1
         committed = self._committed
         newest = None
@@ -96,13 +97,13 @@ class Oracle:
             self._check_majority(newest.index, newest.term, f"{process} applied")
 
     def serving(self, process: str, replica: str, term: int, node: Any, log: Any) -> None:
-        """A leader begins to serve: one in a term, and with everything acknowledged."""
+        """Check Election Safety and Leader Completeness when a leader starts serving."""
         self.elections += 1
         other = self._leaders.setdefault(term, replica)
         if other != replica:
             self.violated("one-leader", f"{other} and {replica} lead in term {term}")
-        # A leader that stood still may learn late that it was elected. It owes what was stored in
-        # the terms before its own; what others stored in later ones it cannot have.
+        # A paused leader may learn of its election late. It must have the entries acknowledged in
+        # earlier terms, but cannot have those of later terms.
         index = max((at for of, at in self._acknowledged.items() if of < term), default=0)
         if index > log.last_index:
             self.violated(
@@ -116,7 +117,7 @@ class Oracle:
             self.violated("leader-complete", f"{process} leads with another entry {index}")
 
     def voted(self, replica: str, term: int, candidate: str) -> None:
-        """A replica says whom it votes for in a term: nobody else, from then on."""
+        """Check that a replica votes for at most one candidate per term."""
         before = self._votes.get(replica, (term, candidate))
         if before[0] > term or (before[0] == term and before[1] != candidate):
             text = f"{replica} votes for {candidate} in term {term} after {before}"
@@ -124,9 +125,9 @@ class Oracle:
         self._votes[replica] = term, candidate
 
     def sent(self, replica: str, peer: str, previous: int = 0) -> None:
-        """A replica sends to another: not the same again and again, as fast as the network can.
+        """Count a message and detect resend storms.
 
-        An append names the `previous` entry; the first one that does so in a second is no repeat.
+        The first append with a given `previous` index in each second is not counted.
         """
         now = self._loop.time()
         if now >= self._sent_until:
@@ -144,14 +145,14 @@ class Oracle:
     def opened(
         self, process: str, replica: str, log: Any, *, is_damaged: bool, boots: int = 0
     ) -> None:
-        """A replica has opened its log: it holds what was durable, and drops nothing committed.
+        """Check that a reopened log kept its durable entries and vote, and start tracking it.
 
         Args:
-            process: Who opened it.
-            replica: Whose log it is.
+            process: The process that opened the log.
+            replica: The replica that owns the log.
             log: The log.
-            is_damaged: Bits were flipped in it; then it may refuse, and owes nothing here.
-            boots: How often its machine has lost power. What was only written may be gone then.
+            is_damaged: Whether bits were flipped on disk, which waives the check of entries.
+            boots: The host's number of power failures. A new one may lose unsynced entries.
         """
         before, held = self._logs.get(replica), self._held.setdefault(replica, {})
         if before is not None and not is_damaged:
@@ -178,7 +179,7 @@ class Oracle:
         self._watch(process, replica, log, held)
 
     def _watch(self, process: str, replica: str, log: Any, held: dict[int, int]) -> None:
-        """Takes note of what a log holds, so that it can be told when its process is dead."""
+        """Wrap a log's write methods to track its contents, even after its process dies."""
         append, append_records = log.append, log.append_records
         truncate, reset = log.truncate_from, log.reset_to
 
@@ -194,8 +195,8 @@ class Oracle:
         def truncate_from(index: int) -> None:
             for at in range(index, log.last_index + 1):
                 known = self._committed.get(at)
-                # Who still follows the leader of an earlier term was not among those that made the
-                # entry committed, and gets it again.
+                # A replica still in an earlier term was not part of the committing quorum. It may
+                # drop the entry and will receive it again.
                 if known is not None and log.term_at(at) == known[0] and log.term >= known[3]:
                     self.violated("committed-dropped", f"{process} drops the committed entry {at}")
                     break
@@ -216,21 +217,21 @@ class Oracle:
         log.truncate_from, log.reset_to = truncate_from, reset_to
 
     def _term_of(self, process: str) -> int:
-        """Returns the term in which a process is."""
+        """Return a process's current term."""
         log = self._logs.get(process.partition("#")[0])
         return 0 if log is None else log.term
 
     def _note(self, index: int, term: int, body: Any, held: dict[int, int]) -> None:
-        """An entry was written; if it is a configuration, it says whose majorities count."""
+        """Record a written entry, and its voters if it is a configuration."""
         held[index] = term
         if body[0] == CONFIGURATION_TYPE:
             self._voters[index, term] = decode_entry(body, index, term).voters
 
     def _electorates(self, index: int, term: int) -> list[tuple[str, ...]]:
-        """Returns the groups of voters of which one must have committed an entry.
+        """Return the voter sets of which at least one must have committed an entry.
 
-        Those of the newest committed configuration, and of any uncommitted one in a log that
-        holds this very entry: in its leader's log a configuration counts as soon as it is written.
+        These are the latest committed configuration and any later configuration in a log that holds
+        the entry, because a configuration takes effect as soon as it is written.
         """
         committed = self._committed
         places = [at for at in self._voters if committed.get(at[0], (None,))[0] == at[1]]
@@ -246,9 +247,9 @@ class Oracle:
         return found
 
     def _check_majority(self, index: int, term: int, what: str) -> None:
-        """An entry that counts as committed is on the disks of a majority at that moment."""
+        """Check that an entry treated as committed is durable on a majority right now."""
         if not self._logs:
-            return  # not logs of ours
+            return  # the stock library's logs are not tracked
         holders = [
             replica
             for replica, log in self._logs.items()
@@ -265,12 +266,12 @@ class Oracle:
             )
 
     def installed(self, replica: str, applied_index: int, *, is_new: bool = True) -> None:
-        """A replica has replaced its state by a snapshot; its log follows."""
+        """Record that a replica installed a snapshot, so its state may be ahead of its log."""
         self._installed[replica] = applied_index
         self.installations += is_new
 
     def acknowledged(self, index: int, log: Any) -> None:
-        """An entry's proposer was told that it is stored; `log` is its leader's."""
+        """Check and record an entry that was acknowledged to a client. `log` is the leader's."""
         known = self._committed.get(index)
         if known is not None:
             term = known[0]
@@ -278,11 +279,11 @@ class Oracle:
             found = log.term_at(index)
             term = -1 if found is None else found
             self._check_majority(index, term, "acknowledged")
-        # Its proposer led in the entry's own term, or it would not know what became of it.
+        # Only the leader of the entry's own term can acknowledge it.
         self._acknowledged[term] = max(self._acknowledged.get(term, 0), index)
 
     def observe(self, process: str, replica: str, node: Any, log: Any) -> None:
-        """Looks at a running node."""
+        """Check that a node's term and commit index never decrease and its indexes are ordered."""
         commit = node.commit_index
         if commit < self._commit.get(process, 0):
             self.violated(
@@ -292,7 +293,7 @@ class Oracle:
         term = node.term
         if term < self._terms.get(replica, 0):
             self.violated("term-falls", f"{process}: term {self._terms[replica]} then {term}")
-        # One that could not store a new term has halted, and nobody hears of that term from it.
+        # A node that failed to store a new term has halted without revealing that term.
         if not getattr(node, "_stopped", False):
             self._terms[replica] = term
         if node.applied_index > max(commit, 1, self._installed.get(replica, 0)):

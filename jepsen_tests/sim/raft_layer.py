@@ -1,7 +1,7 @@
-"""The raft layer: `RaftNode`, `TcpTransport` and `CommitLog` under a list of numbers.
+"""The raft layer: `RaftNode`, `TcpTransport` and `CommitLog` replicating a list of numbers.
 
-Reaches: elections, replication, durability, recovery of the log, catching up. Not: brokers,
-remoting, clients, LMDB. About ten times faster than the broker layer.
+It covers elections, replication, durability, log recovery and catch-up, but not brokers, remoting,
+clients or LMDB. It runs about ten times faster than the broker layer.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ QUEUE = "log"
 COMMAND = b"\x10"
 RAFT_PORT = 10_912
 OPERATION_TIMEOUT_S = 6.0
-AFTERWARDS_S = 0.0001  # later than what was answered, for who judges
-FLOOD_BODY_BYTES = 1_500  # a flood fills a segment, so that compaction has something to drop
+AFTERWARDS_S = 0.0001  # makes a read start strictly after the acknowledgement
+FLOOD_BODY_BYTES = 1_500  # a flood fills a segment, so that compaction can remove it
 DIRECTORY = Path("/data/log")
 
 
 class ListMachine:
-    """Appends the numbers of committed entries; its result is (offset, index)."""
+    """A state machine that appends each entry's number to a list and returns (offset, index)."""
 
     def __init__(self, state: ListState, world: World, process: str) -> None:
         self.state = state
@@ -53,7 +53,7 @@ class ListMachine:
         return self.state.applied_index
 
     def apply(self, entries: Sequence[Any]) -> list[object]:
-        """Applies entries."""
+        """Report the entries to the oracle and apply them."""
         state = self.state
         self._world.oracle.applied(self._process, state.applied_index, entries)
         results: list[object] = []
@@ -82,20 +82,20 @@ class RaftServer:
         self._failed: asyncio.Future[BaseException] | None = None
 
     def state(self) -> ListState:
-        """Returns what is applied on this machine."""
+        """Return the host's applied state."""
         return load_state(self.host)
 
     def compact(self, keep: int) -> int:
-        """Takes a snapshot and drops what it makes dispensable; how many segments went."""
+        """Take a snapshot and compact the log. Return the number of segments removed."""
         if self.snapshots is None:
             return 0
         try:
             return self.snapshots.compact(keep)
-        except PowerLossError:  # its crash point was reached here
+        except PowerLossError:  # a crash point was reached
             return 0
 
     async def run(self) -> None:
-        """Opens the log, joins the group, and runs until something fatal."""
+        """Open the log, join the group and run until a fatal error."""
         world, host = self.world, self.host
         process = host.process
         name = process.name if process else host.name
@@ -122,7 +122,7 @@ class RaftServer:
         raise await self._failed
 
     def open_log(self) -> CommitLog:
-        """Opens the log as it is on the machine's disk."""
+        """Open the log on the host's disk."""
         world, host = self.world, self.host
         return CommitLog.open(
             DIRECTORY,
@@ -154,7 +154,7 @@ class RaftServer:
             replica_id=host.name,
             bootstrap=bootstrap_,
             incarnation=0 if me is None else me.incarnation,
-            # Followers learn of commits as soon as where entries follow each other closely.
+            # Short delays, so that followers learn of commits as quickly as under heavy load.
             config=replace(world.raft_config(), commit_notice_ms=5, apply_delay_ms=5),
             log=log,
             machine=self.machine,  # type: ignore[arg-type]
@@ -167,7 +167,7 @@ class RaftServer:
         )
 
     def first_configuration(self) -> Configuration:
-        """Returns whom the group began with."""
+        """Return the group's initial configuration."""
         names = self.host.take_replicas(list(self.world.hosts))
         members = [
             Member(
@@ -181,7 +181,7 @@ class RaftServer:
         return bootstrap(members)
 
     async def stop(self) -> None:
-        """Ends in order."""
+        """Shut down gracefully."""
         if self.node is not None and self.log is not None:
             await self.node.stop()
             self.log.close()
@@ -191,24 +191,24 @@ class RaftServer:
             self._failed.set_result(error)
 
     def close_files(self) -> None:
-        """Nothing is open outside of the simulation."""
+        """Do nothing: this server has no handles outside the simulation."""
 
 
 class Listener:
-    """Tells the oracle who leads, and who was voted for."""
+    """A listener that reports leaders, votes and sent messages to the oracle."""
 
     def __init__(self, world: World, host: Host, node: RaftNode, log: Any) -> None:
         self._world = world
         self._host = host
         self._node = node
         self._log = log
-        transport: Any = getattr(node, "_transport", None)  # the stock library has none of ours
+        transport: Any = getattr(node, "_transport", None)  # absent with the stock library
         if transport is not None:
             self._send = transport.send
             transport.send = self._noted_send
 
     def _noted_send(self, peer_id: str, message: dict[str, Any]) -> bool:
-        """Sends a message; a vote that has left counts, whatever becomes of the replica."""
+        """Report and send a message. A sent vote is binding even if the replica then crashes."""
         if message["type"] in ("response_vote", "request_vote"):
             name = self._host.name
             candidate = peer_id if message["type"] == "response_vote" else name
@@ -217,23 +217,23 @@ class Listener:
         return bool(self._send(peer_id, message))
 
     def on_serving(self, term: int) -> None:
-        """Checks the new leader."""
+        """Check the new leader against the oracle."""
         process = self._host.process
         name = process.name if process else self._host.name
         self._world.note("leads", name, term=term)
         self._world.oracle.serving(name, self._host.name, term, self._node, self._log)
 
     def on_stopped_serving(self) -> None:
-        """Notes it."""
+        """Trace the loss of leadership."""
         self._world.trace.note(self._host.name, "stopped serving")
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Notes it."""
+        """Trace the leader change."""
         self._world.trace.note(self._host.name, f"leader of term {term}: {leader_id}")
 
 
 class RaftClients:
-    """Clients that append numbers through whoever says that it leads, and read."""
+    """Clients that append and read numbers through any replica that claims to be the leader."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -246,7 +246,7 @@ class RaftClients:
         world.ask = self.ask
 
     def flood(self, host: Host, count: int) -> None:
-        """Lets a replica that says it leads have many appends at once, each of another client."""
+        """Start `count` concurrent appends on a host, each from a different client."""
         size = max(self._world.plan.body_bytes // 2, FLOOD_BODY_BYTES)
         for _ in range(count):
             process = self.process()
@@ -254,7 +254,7 @@ class RaftClients:
             self.flooding.append(self._world.loop.create_task(work))
 
     def ask(self, host: Host, count: int) -> None:
-        """Lets a replica that says it leads have many reads, one after the other."""
+        """Start `count` sequential reads on a host."""
 
         async def read() -> None:
             for _ in range(count):
@@ -263,7 +263,7 @@ class RaftClients:
         self.asking.append(self._world.loop.create_task(read()))
 
     async def run(self, until: float) -> None:
-        """Runs all clients until then."""
+        """Run all clients until the given virtual time."""
         await self._run(until)
         if self.flooding or self.asking:
             await asyncio.wait([*self.flooding, *self.asking])
@@ -277,7 +277,7 @@ class RaftClients:
         await asyncio.gather(*clients)
 
     def process(self) -> int:
-        """Returns a new process number of the history."""
+        """Return a new process number for the history."""
         self._next_process += 1
         return self._next_process
 
@@ -301,7 +301,7 @@ class RaftClients:
                 process, sequence = self.process(), 0
 
     async def append(self, host: Host, process: int, value: int, padding: int) -> bool:
-        """Appends one number and writes the outcome down; False if it is not known."""
+        """Append a number and record the outcome. Return False if the outcome is unknown."""
         world = self._world
         body = COMMAND + value.to_bytes(8, "big") + bytes(padding)
         begin = world.now_ns()
@@ -336,7 +336,7 @@ class RaftClients:
         return bool(status != "info")
 
     def _ask_others(self, leader: Host) -> None:
-        """Reads from whoever else believes to lead: what was acknowledged just now is missing."""
+        """Read from any other self-declared leader, which lacks the write just acknowledged."""
 
         async def ask(host: Host) -> None:
             await asyncio.sleep(AFTERWARDS_S)
@@ -347,7 +347,7 @@ class RaftClients:
                 self.asking.append(self._world.loop.create_task(ask(host)))
 
     async def read(self, host: Host, process: int) -> bool:
-        """Reads the last numbers behind a read barrier."""
+        """Read the last numbers after a read barrier, and record the outcome."""
         world = self._world
         begin = world.now_ns()
 
@@ -380,25 +380,25 @@ class RaftClients:
         return True
 
     async def barrier(self, node: RaftNode) -> None:
-        """Waits until a read here is linearizable."""
+        """Wait until a read on the node is linearizable."""
         await node.read_barrier()
 
     async def _in_process(self, host: Host, work: Any) -> Any:
-        """Runs work inside the host's process; a dead one never answers."""
+        """Run work in the host's process. Raise TimeoutError if the process dies or hangs."""
         process = host.process
         if process is None or not process.is_alive:
             work.close()
             raise TimeoutError
         task = process.spawn(work)
         done, _ = await asyncio.wait({task}, timeout=OPERATION_TIMEOUT_S)
-        # An answer that comes when nobody waits any more, as from a process that was paused.
+        # Retrieve the exception of a task that finishes late, as in a paused process.
         task.add_done_callback(lambda late: late.cancelled() or late.exception())
         if not done or not process.is_alive:
             raise TimeoutError
         return task.result()
 
     async def prove_progress(self, deadline: float) -> None:
-        """Appends until one is acknowledged."""
+        """Append until a write is acknowledged or the deadline passes."""
         world = self._world
         while world.loop.time() < deadline:
             before = self.acknowledged
@@ -410,7 +410,7 @@ class RaftClients:
             await asyncio.sleep(0.01)
 
     def final_reads(self) -> None:
-        """Reads everything from every replica."""
+        """Record the complete list of every healthy replica."""
         world = self._world
         for host in world.healthy():
             values = list(host.app.machine.state.values)

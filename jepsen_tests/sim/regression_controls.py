@@ -1,4 +1,4 @@
-"""Faults that the product has had, planted again: each must be found, and by the rule it broke."""
+"""Fixed bugs, planted again as positive controls. Each must trip the rule that it broke."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Surroundings = Callable[[], AbstractContextManager[None]]
 
 
 def exchanged(*parts: tuple[Any, str, Any]) -> Surroundings:
-    """Returns surroundings in which parts, each named by owner and name, are other ones."""
+    """Return a context manager factory that applies `(owner, name, replacement)` patches."""
 
     @contextmanager
     def exchange() -> Iterator[None]:
@@ -42,14 +42,14 @@ def exchanged(*parts: tuple[Any, str, Any]) -> Surroundings:
     return exchange
 
 
-# --- disk and recovery --------------------------------------------------------------------------
+# --- Disk and recovery --------------------------------------------------------------------------
 
 _open: Any = StateStore.open.__func__  # type: ignore[attr-defined]
 
 
 @classmethod  # type: ignore[misc]
 def _open_without_restoring(cls: Any, path: Path, **settings: Any) -> StateStore:
-    """An emptied state that was not restored yet is taken for a new one."""
+    """Open the store, mistaking an emptied but unrestored state for a new one."""
     if (path / MARK_FILE).exists() and not (path / DATA_FILE).exists():
         settings.update(restore=None, applied_min=0)
     return _open(cls, path, **settings)  # type: ignore[no-any-return]
@@ -59,11 +59,11 @@ async def _keep_nothing(_context: Any, _boundary: int) -> None:
     pass
 
 
-# --- raft ---------------------------------------------------------------------------------------
+# --- Raft ---------------------------------------------------------------------------------------
 
 
 class KeepsConfirmed(Engine):
-    """Goes on behind what a follower has confirmed, though the follower says that it lacks it."""
+    """A leader that never resends acknowledged entries, even if the follower has lost them."""
 
     def _retract_ack(self, node: Any, progress: Any, index: int) -> None:
         pass
@@ -76,9 +76,9 @@ class KeepsConfirmed(Engine):
 
 
 class AsksBefore(Engine):
-    """Takes answers to the broadcast before the read for answers to the read's."""
+    """A leader that confirms a read with responses to the previous heartbeat round."""
 
-    def round_confirmed(self, number: int) -> bool:  # noqa: D102 - as `Quorum`
+    def round_confirmed(self, number: int) -> bool:  # noqa: D102
         return super().round_confirmed(number - 1)
 
 
@@ -90,7 +90,7 @@ _save_vote: Any = CommitLog.save_vote
 
 
 def _save_own_vote(self: CommitLog, term: int, voted_for: str | None) -> None:
-    """A vote for somebody else, who asks in a term that is known, stays in memory."""
+    """Save a vote, but only in memory if the term is unchanged."""
     if term == self.term and voted_for is not None:
         self._vote = Vote(term, voted_for)
     else:
@@ -109,14 +109,14 @@ _make_resets: Any = ResetProcessor.__init__
 
 
 def _make_hasty_resets(self: ResetProcessor, *parts: Any) -> None:
-    """Resets that do not wait for the commits which have gathered."""
+    """Initialize a reset handler that does not flush pending offset commits first."""
     _make_resets(self, *parts)
     hasty: Any = SimpleNamespace(flush=lambda: None, overtaken=self._commits.overtaken)
     self._commits = hasty
 
 
 def _commit_any(self: OffsetProcessor, group: str, topic: str, queue_id: int, offset: int) -> None:
-    """Takes whatever offset a pull carries."""
+    """Commit the offset of a pull without checking whether it is stale."""
     if self._context.raft.is_serving and self._context.store.group(group) is not None:
         self._commits.add(group, topic, queue_id, offset)
 
@@ -131,7 +131,7 @@ class _DiesOfStrangers(transport._Outgoing):
 
 @dataclass(frozen=True, kw_only=True)
 class Mended:
-    """A fault that was mended: what it was, and how it is planted again."""
+    """A fixed bug: its description and how to plant it again."""
 
     text: str
     layer: Layer = "broker"
@@ -141,7 +141,7 @@ class Mended:
 
 
 def aimed(**changes: Any) -> Callable[[Plan], Plan]:
-    """Returns what changes a plan so that a fault matters."""
+    """Return a function that overrides plan fields so that a fault can show."""
     return lambda plan: replace(plan, **changes)
 
 
@@ -149,7 +149,7 @@ FORGETFUL = {"retention_s": 0.5, "body_bytes": 3_000, "rate": 20.0, "replicas": 
 
 MENDED: dict[str, Mended] = {
     "restore-forgotten": Mended(
-        text="a restore that was interrupted is not made again",
+        text="an interrupted restore is not resumed",
         surroundings=exchanged((StateStore, "open", _open_without_restoring)),
         aim=aimed(weights={"bad-start": 1.0}, gap_s=0.5, snapshot_s=0.5, **FORGETFUL),
     ),
@@ -158,44 +158,44 @@ MENDED: dict[str, Mended] = {
         surroundings=exchanged((retention, "keep_open_halves", _keep_nothing)),
     ),
     "confirmed-kept": Mended(
-        text="what a follower has lost still counts as confirmed (flush = async)",
+        text="entries that a follower lost still count as acknowledged (flush = async)",
         engine=KeepsConfirmed,
         aim=aimed(weights={"power-follower": 1.0}, flush="async", delay_s=0.001, jitter_s=0.001),
     ),
     "resets-kept": Mended(
-        text="what was pending of resets stays so after the installation of a snapshot",
+        text="stale pending resets survive a snapshot installation",
         surroundings=exchanged((RowReader, "on_replaced", _tell_all_but_resets)),
         aim=aimed(
             weights={"absence": 1.0}, seconds=9.0, gap_s=0.5, features=("resets",), **FORGETFUL
         ),
     ),
     "reset-overtaken": Mended(
-        text="a commit from before a reset gets into the log behind it",
+        text="an offset commit from before a reset is appended after it",
         surroundings=exchanged(
             (ResetProcessor, "__init__", _make_hasty_resets),
             (state_machine, "without_overtaken", lambda _batch, offsets: offsets),
         ),
     ),
     "pulls-go-back": Mended(
-        text="a pull takes an offset back that was committed after it was sent",
+        text="a delayed pull rewinds a newer committed offset",
         surroundings=exchanged((OffsetProcessor, "commit_from_pull", _commit_any)),
         aim=aimed(features=("resets",)),
     ),
     "replicas-adopted": Mended(
-        text="an edited [[replicas]] changes who counts",
+        text="editing [[replicas]] changes the voters",
         layer="raft",
         surroundings=exchanged(
-            (membership, "_moved", lambda _known, told: told),
+            (membership, "_with_configured_addresses", lambda _known, told: told),
             (membership, "_founders", lambda _configuration: ()),
         ),
     ),
     "round-of-before": Mended(
-        text="a read counts answers to the broadcast before it",
+        text="a read is confirmed by the previous heartbeat round",
         layer="raft",
         engine=AsksBefore,
     ),
     "round-of-another-life": Mended(
-        text="rounds begin at 0 in each life of a leader, and late answers count",
+        text="heartbeat rounds restart at 0 with the leader, and late responses count",
         layer="raft",
         surroundings=exchanged(
             (engine, "ROUNDS_PER_TERM", 0),
@@ -208,7 +208,7 @@ MENDED: dict[str, Mended] = {
         surroundings=exchanged((CommitLog, "save_vote", _save_own_vote)),
     ),
     "dialling-ends": Mended(
-        text="a stranger at a peer's address ends dialling for good",
+        text="a foreign server at a peer's address stops reconnection permanently",
         layer="raft",
         surroundings=exchanged((transport, "_Outgoing", _DiesOfStrangers)),
     ),

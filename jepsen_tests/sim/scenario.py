@@ -1,4 +1,4 @@
-"""One run from seed to verdict."""
+"""One simulation run, from plan to verdict."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from jepsen_tests.sim.world import (
     World,
 )
 
-MESSAGE_BYTES = 400  # of several messages in one delivery, without entries
+MESSAGE_BYTES = 400  # allowance for message headers per delivery
 Layer = Literal["raft", "broker"]
 
 
 @dataclass(kw_only=True)
 class Settings:
-    """What is run, and what is planted in it: faults for positive controls only."""
+    """The layer to simulate, and the faulty components that a positive control plants in it."""
 
     layer: Layer = "raft"
     engine_class: type[Engine] = Engine
@@ -52,7 +52,7 @@ class Settings:
 
 @dataclass(kw_only=True)
 class Result:
-    """How a run ended."""
+    """The violations and statistics of a finished run."""
 
     seed: int
     layer: str
@@ -64,27 +64,27 @@ class Result:
     operations: int = 0
     elections: int = 0
     installations: int = 0
-    resumed: int = 0  # of them, by a start after a crash in the middle
-    dropped: int = 0  # messages, by retention and deletions
+    resumed: int = 0  # installations finished at start-up after a crash
+    dropped: int = 0  # messages removed by retention or deletion
     faults: dict[str, int] = field(default_factory=dict)
     held_back: int = 0
     delivered: int = 0
-    leader_s: float = 0.0  # from healing to a leader that serves
+    leader_s: float = 0.0  # time from healing until a leader serves
     history: list[Record] = field(default_factory=list)
 
     @property
     def is_valid(self) -> bool:
-        """Whether nothing was violated."""
+        """Whether the run had no violations."""
         return not self.violations
 
 
 def run_plan(plan: Plan, settings: Settings | None = None) -> Result:
-    """Runs one plan on a virtual loop of its own. Equal plans give equal results."""
+    """Run a plan on its own virtual event loop. Equal plans give equal results."""
     settings = settings or Settings()
     result = Result(seed=plan.seed, layer=settings.layer)
     begin = time.process_time()
     was_enabled, disabled_before = gc.isenabled(), logging.root.manager.disable
-    gc.disable()  # collection would run at moments that no seed decides
+    gc.disable()  # collection timing is not determined by the seed
     logging.disable(logging.CRITICAL)
     try:
         with settings.surroundings():
@@ -120,7 +120,7 @@ async def _main(loop: VirtualLoop, plan: Plan, settings: Settings, result: Resul
         world.oracle.violated("liveness", str(error))
     except SimulationStuckError:
         raise
-    except Exception as error:  # a run in which the harness or a client breaks proves nothing
+    except Exception as error:  # a harness or client failure invalidates the run
         where = traceback.format_exc().strip().splitlines()[-3].strip()
         world.oracle.violated("exception", f"{type(error).__name__}: {error} ({where})")
     finally:
@@ -172,13 +172,13 @@ async def _phases(world: World, clients: Any, settings: Settings) -> None:
         await settle()
     if is_operated:
         await operator.finish()
-    bound_s = CONVERGE_BOUND_S + 2 * plan.install_s  # one may be in vain
+    bound_s = CONVERGE_BOUND_S + 2 * plan.install_s  # the first installation may be wasted
     await world.wait("all replicas are equal", world.converged, bound_s)
     if settings.layer == "raft" and not is_operated:
         if not plan.weights:
             check_traffic(world)
         if set(plan.weights) <= {"nap"} and world.oracle.elections > 1:
-            world.oracle.violated("needless-election", "a leader was replaced who was well")
+            world.oracle.violated("needless-election", "a healthy leader was replaced")
     world.phase("final")
     final = clients.final_reads()
     if final is not None:
@@ -186,7 +186,7 @@ async def _phases(world: World, clients: Any, settings: Settings) -> None:
 
 
 def check_traffic(world: World) -> None:
-    """Without faults every entry goes once to every follower."""
+    """Check that a fault-free run sent each entry to each follower only once."""
     log_bytes = max(host.app.log.offset_end for host in world.hosts.values())
     for pair, (deliveries, size_bytes) in world.network.traffic.items():
         bound = 1.1 * log_bytes + MESSAGE_BYTES * deliveries

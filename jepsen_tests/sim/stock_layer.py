@@ -1,10 +1,9 @@
-"""pysyncobj as it comes, as a positive control: it must be found guilty (K4).
+"""K4: unmodified pysyncobj as a positive control, in which the checks must find violations.
 
-Its own are the consensus and its messages, pickled and compressed as its TCP transport does it;
-its file journal; its compaction and snapshots. Simulated are the sockets under the transport (its
-own talks to the operating system through a poller, which a virtual network cannot be), the files
-under the journal, and the place of the newest snapshot, which is never lost here. An exception in
-a tick is passed over, as its own thread does.
+The consensus, the message encoding (pickled and compressed), the file journal, compaction and
+snapshots are the library's own. Three things are simulated: the sockets, because the library's
+transport polls the operating system; the journal's files; and the storage of the latest snapshot,
+which is never lost here. Exceptions in a tick are ignored, as in the library's own thread.
 """
 
 from __future__ import annotations
@@ -44,18 +43,18 @@ INDEFINITE = (FAIL_REASON.LEADER_CHANGED, FAIL_REASON.UNKNOWN_OUTCOME)
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """A committed entry, as the oracle wants it."""
+    """A committed entry in the form that the oracle expects."""
 
     index: int
     term: int
     body: bytes
 
 
-# --- its journal on the simulated disk ----------------------------------------------------------
+# --- The library's journal on the simulated disk ------------------------------------------------
 
 
 class _JournalFile:
-    """Stands in for the library's memory-mapped file: stores that nobody ever syncs."""
+    """A replacement for the library's memory-mapped file, which is never synced."""
 
     def __init__(self, files: SimulatedFileSystem, path: Path, content: bytes) -> None:
         self._files = files
@@ -75,14 +74,14 @@ class _JournalFile:
         return self._files.read(self._file, offset, size)
 
     def flush(self) -> None:
-        """Is called when the journal is closed; a killed process does not."""
+        """Do nothing: the library flushes only on close, which a killed process skips."""
 
     def _destroy(self) -> None:
         self._files.close(self._file)
 
 
 class _Meta:
-    """Stands in for the library's small file: written aside and renamed, not synced."""
+    """A replacement for the library's metadata file: written and renamed, but never synced."""
 
     def __init__(self, files: SimulatedFileSystem, path: Path) -> None:
         self._files = files
@@ -111,7 +110,7 @@ class _Meta:
 
 
 def open_journal(files: SimulatedFileSystem) -> Any:
-    """Opens the library's file journal on a simulated disk."""
+    """Open the library's file journal on a simulated disk."""
     before = journal.ResizableFile, journal.MetaStorer
     journal.ResizableFile = lambda name, defaultContent: _JournalFile(
         files, Path(name), defaultContent
@@ -124,19 +123,19 @@ def open_journal(files: SimulatedFileSystem) -> Any:
 
 
 class _PlainGzip:
-    """Stands in for gzip, which writes the time of day into its header."""
+    """A pass-through replacement for gzip, whose header would contain the real time."""
 
     @staticmethod
     @contextlib.contextmanager
     def GzipFile(*, fileobj: Any, mode: str) -> Iterator[Any]:
-        """Returns the file itself."""
+        """Yield the file unchanged."""
         del mode
         yield fileobj
 
 
 @contextlib.contextmanager
 def repeatable() -> Iterator[None]:
-    """Lets the library's snapshots be the same bytes in each run of a seed."""
+    """Make the library's snapshots byte-identical in every run of a seed."""
     before, serializer.gzip = serializer.gzip, _PlainGzip
     try:
         yield
@@ -144,11 +143,11 @@ def repeatable() -> Iterator[None]:
         serializer.gzip = before
 
 
-# --- its transport on the simulated network -----------------------------------------------------
+# --- The library's transport on the simulated network -------------------------------------------
 
 
 class _Link(asyncio.Protocol):
-    """A connection of two nodes: frames of a length and a compressed pickle, both ways."""
+    """A bidirectional connection that carries length-prefixed, compressed pickles."""
 
     def __init__(self, owner: StockTransport, peer_id: str | None) -> None:
         self._owner = owner
@@ -191,10 +190,10 @@ class _Link(asyncio.Protocol):
 
 
 class StockTransport(Transport):  # type: ignore[misc]
-    """The library's transport seam over simulated connections.
+    """A pysyncobj transport over simulated connections.
 
-    As its own transport does, the node with the greater name dials, and an old connection of a
-    peer stays open when a new one is accepted.
+    As in the library's own transport, the node with the greater name dials, and a peer's old
+    connection stays open when a new one is accepted.
     """
 
     def __init__(self, host: Host, peers: dict[str, Peer], addresses: dict[str, str]) -> None:
@@ -208,14 +207,14 @@ class StockTransport(Transport):  # type: ignore[misc]
 
     @property
     def ready(self) -> bool:
-        """Whether it can be used."""
+        """Whether the transport can be used; always true."""
         return True
 
     def destroy(self) -> None:
-        """Closes nothing: the process dies."""
+        """Do nothing: the connections end with the process."""
 
     async def start(self) -> None:
-        """Listens and dials."""
+        """Start listening and dialling."""
         loop = self._host.loop
         await loop.create_server(lambda: _Link(self, None), self._host.address, PORT)
         for peer_id in self._peers:
@@ -234,7 +233,7 @@ class StockTransport(Transport):  # type: ignore[misc]
             await asyncio.sleep(RETRY_S)
 
     def send(self, node: Peer, message: Any) -> bool:
-        """Sends a message."""
+        """Send a message. Return False if the peer is not connected."""
         link = self._links.get(node.id)
         if link is None or link.transport.is_closing():
             return False
@@ -242,37 +241,37 @@ class StockTransport(Transport):  # type: ignore[misc]
         return True
 
     def connected(self, peer_id: str, link: _Link) -> None:
-        """Takes a connection into use."""
+        """Register a peer's connection."""
         self._links[peer_id] = link
         self._onNodeConnected(self._peers[peer_id])
 
     def disconnected(self, peer_id: str, link: _Link) -> None:
-        """Forgets a connection."""
+        """Unregister a peer's connection."""
         if self._links.get(peer_id) is link:
             del self._links[peer_id]
             self._onNodeDisconnected(self._peers[peer_id])
 
     def received(self, peer_id: str, message: Any) -> None:
-        """Hands a message over; what goes wrong there is passed over, as in the library."""
+        """Deliver a message, ignoring exceptions as the library does."""
         with contextlib.suppress(Exception):
             self._onMessageReceived(self._peers[peer_id], message)
 
 
-# --- its consensus ------------------------------------------------------------------------------
+# --- The library's consensus --------------------------------------------------------------------
 
 
 class NullPoller:
-    """The library polls at the end of each tick; the event loop does that for us."""
+    """A poller that does nothing, because the event loop handles the I/O."""
 
     def poll(self, timeout: float) -> None:
-        """Returns at once."""
+        """Return immediately."""
 
 
 class StockGroup(SyncObj):  # type: ignore[misc]
-    """The library's object, with a list of numbers replicated in it. Nothing is mended."""
+    """A `SyncObj` that replicates a list of numbers, with none of the engine's corrections."""
 
     def __init__(self, server: StockServer, transport: StockTransport, random: Random) -> None:
-        # Not part of the replicated state: set before the library's constructor.
+        # Attributes set before the library's constructor are excluded from the replicated state.
         self._server = server
         self._random = random
         peers = server.peers
@@ -285,13 +284,13 @@ class StockGroup(SyncObj):  # type: ignore[misc]
 
     @replicated  # type: ignore[untyped-decorator]
     def put(self, value: int, _padding: bytes) -> int:
-        """Appends a number; returns its offset."""
+        """Append a number and return its offset."""
         self.values.append(value)
         return len(self.values) - 1
 
     @replicated  # type: ignore[untyped-decorator]
     def mark(self) -> None:
-        """Does nothing, in its turn: for reads through the log."""
+        """Do nothing. Replicating this call serves as a read barrier."""
 
     def _SyncObj__generateRaftTimeout(self) -> float:
         beat_s = self._server.world.plan.heartbeat_ms / 1000
@@ -306,7 +305,7 @@ class StockGroup(SyncObj):  # type: ignore[misc]
 
 
 class StockLog:
-    """What the world asks of a log."""
+    """The library's journal, adapted to the log interface that `World` uses."""
 
     def __init__(self, group: StockGroup) -> None:
         self._entries = group._SyncObj__raftLog
@@ -324,14 +323,14 @@ class StockLog:
     durable_index = last_index
 
     def term_at(self, index: int) -> int | None:
-        """Returns the term of an entry, None if it is not held."""
+        """Return the term of an entry, or None if it is not in the log."""
         position = index - self.first_index
         held = 0 <= position < len(self._entries)
         return int(self._entries[position][2]) if held else None
 
 
 class StockNode:
-    """What the world and the clients ask of a node."""
+    """The library's object, adapted to the node interface that `World` and the clients use."""
 
     def __init__(self, group: StockGroup) -> None:
         self._group = group
@@ -343,7 +342,7 @@ class StockNode:
 
     @property
     def is_serving(self) -> bool:
-        """Whether it leads and has applied its no-op."""
+        """Whether this node is the leader and has applied its no-op."""
         group = self._group
         no_op = group._SyncObj__noopIDx
         leads = group._SyncObj__raftState == LEADER
@@ -360,17 +359,17 @@ class StockNode:
         return int(self._group.raftLastApplied)
 
     async def submit(self, body: bytes) -> tuple[int, int]:
-        """Replicates a number; returns its offset and the index applied."""
+        """Replicate a number and return its offset and the applied index."""
         value = int.from_bytes(body[1:9], "big")
         offset = await self._call(self._group.put, value, body[9:])
         return offset, self.applied_index
 
     async def read_barrier(self) -> None:
-        """Reads go through the log."""
+        """Replicate a no-op and wait until it is applied."""
         await self._call(self._group.mark)
 
     async def transfer_leadership(self, target: str) -> None:
-        """Asks a follower to take over."""
+        """Ask a follower to take over."""
         self._group.transferLeadership(Peer(target))
 
     async def _call(self, method: Any, *arguments: Any) -> Any:
@@ -412,7 +411,7 @@ class StockServer:
         self._served = 0
 
     def settings(self) -> SyncObjConf:
-        """Returns the safest settings that the library has for our timing."""
+        """Return the library's safest settings for the plan's timing."""
         beat_s = self.world.plan.heartbeat_ms / 1000
         return SyncObjConf(
             autoTick=False,
@@ -429,7 +428,7 @@ class StockServer:
         )
 
     async def run(self) -> None:
-        """Opens the journal, joins, and ticks."""
+        """Open the journal, join the group and tick forever."""
         host, world = self.host, self.world
         self.name = host.process.name if host.process else host.name
         engine_clock.set(host.clock)
@@ -463,9 +462,9 @@ class StockServer:
             raise
         except OSError as error:
             if error.errno == errno.ENOSPC:
-                # A store into a mapped file on a full disk kills the process.
+                # A write to a mapped file on a full disk kills the process.
                 raise DiskFullError(str(error)) from error
-        except Exception:  # noqa: S110 - the library's own thread writes a line and goes on
+        except Exception:  # noqa: S110 - the library's own thread logs and continues
             pass
         dump = group._SyncObj__serializer._Serializer__inMemorySerializedData
         if dump is not None:
@@ -476,11 +475,11 @@ class StockServer:
             listener.on_serving(node.term)
 
     def compact(self, keep: int) -> int:
-        """Asks for a snapshot at the next tick."""
+        """Request a snapshot at the next tick."""
         del keep
         if self._group is not None:
             self._group.forceLogCompaction()
         return 0
 
     def close_files(self) -> None:
-        """Nothing is open outside of the simulation."""
+        """Do nothing: this server has no handles outside the simulation."""

@@ -1,4 +1,4 @@
-"""Machines, network, oracle and history of one run; the parts that both layers share."""
+"""The hosts, network, oracle and history of a run, shared by the raft and broker layers."""
 
 from __future__ import annotations
 
@@ -32,30 +32,30 @@ OBSERVE_S = 0.05
 
 
 class Server(Protocol):
-    """What runs on a host: a Raft replica, or a whole broker around one."""
+    """The program on a host: a Raft replica or a whole broker."""
 
     node: Any  # RaftNode, None until it is open
     log: Any
 
     async def run(self) -> None:
-        """Opens everything and serves; returns when the process must end."""
+        """Open the stores and serve until the process must exit."""
         ...
 
     def compact(self, keep: int) -> int:
-        """Drops the front of the log but for `keep` entries; returns how many segments went."""
+        """Compact the log, keeping `keep` entries. Return the number of segments removed."""
         ...
 
     def close_files(self) -> None:
-        """Gives back what a dead process would: handles outside of the simulation."""
+        """Release real handles outside the simulation, as process exit would."""
         ...
 
 
 class LivenessError(Exception):
-    """After all faults had ended, something did not happen in time."""
+    """The system did not recover in time after all faults had ended."""
 
 
 class World:
-    """One run's cast."""
+    """All simulated components of one run."""
 
     def __init__(
         self,
@@ -82,14 +82,14 @@ class World:
         names = [f"r{number}" for number in range(plan.replicas)]
         self.oracle = Oracle(loop, self.start_s, names)
         self.history: list[Record] = []
-        self.watchers: list[Callable[[], None]] = []  # called whenever all nodes are looked at
-        self.outside: set[str] = set()  # who is removed, or not a voter again yet
+        self.watchers: list[Callable[[], None]] = []  # called after each observation of the nodes
+        self.outside: set[str] = set()  # replicas removed and not yet voters again
         self.hosts: dict[str, Host] = {}
         self._make_server = make_server
-        self.absent = ""  # who is away until it needs a snapshot
-        self.clocks_moved_s = 0.0  # all jumps together
+        self.absent = ""  # the replica kept down until it needs a snapshot
+        self.clocks_moved_s = 0.0  # sum of all clock jumps
         self._fault_id = 0
-        # Many writes at once, and many reads; set by clients.
+        # Hooks that start a burst of writes or reads. The clients set them.
         self.flood: Callable[[Host, int], None] = lambda _host, _count: None
         self.ask: Callable[[Host, int], None] = lambda _host, _count: None
         self._after_acknowledgement: list[Callable[[], None]] = []
@@ -104,9 +104,10 @@ class World:
             )
 
     def raft_config(self) -> RaftConfig:
-        """Returns the group's settings: the default ones, stretched with the heartbeat.
+        """Return the default Raft settings, scaled to the plan's heartbeat.
 
-        Followers are spare on slow networks and disks, too: else few plans would have any.
+        `spare_patience_ms` grows with network and disk latency. Otherwise few plans would exercise
+        deferred followers.
         """
         plan = self.plan
         beat = plan.heartbeat_ms
@@ -123,18 +124,18 @@ class World:
         )
 
     def leader_bound_s(self) -> float:
-        """Returns how long a healed group may be without a leader that serves."""
+        """Return how long a healed group may remain without a serving leader."""
         slowest = max(host.disk.sync_s for host in self.hosts.values())
         return LEADER_BOUND_S + 0.04 * self.plan.heartbeat_ms + 10 * slowest
 
     def now_ns(self) -> int:
-        """Returns the virtual time in ns, for the history."""
+        """Return the virtual time in nanoseconds, for the history."""
         return int(self.loop.time() * 1e9)
 
-    # --- processes ---------------------------------------------------------------------------
+    # --- Processes ---------------------------------------------------------------------------
 
     def start(self, host: Host) -> None:
-        """Starts a host's server."""
+        """Start a host's server, unless it is running or has failed permanently."""
         if host.is_running or host.refused:
             return
         self.evict(host)
@@ -144,14 +145,14 @@ class World:
         host.start(server, lambda: self._serve(host, server))
 
     def evict(self, host: Host) -> None:
-        """Ends what has the port of a replica."""
+        """Kill any foreign process that occupies the replica's port."""
         if host.stranger is not None:
             host.stranger.kill()
             self.network.process_died(host.stranger)
             host.stranger = None
 
     async def _serve(self, host: Host, server: Server) -> None:
-        """A process's main: like a shell that starts a server again when it has ended."""
+        """Run a server as a process's main function, and report its exit for a restart."""
         incarnation = host.incarnation
         try:
             await server.run()
@@ -159,7 +160,7 @@ class World:
         except Exception as error:
             why = error
         if host.incarnation == incarnation:
-            # From outside of the process, because it ends.
+            # Schedule this outside the process, which is about to end.
             self.network.after(0.0, self._ended, host, incarnation, why)
 
     def _ended(self, host: Host, incarnation: int, error: BaseException | None) -> None:
@@ -170,7 +171,7 @@ class World:
             host.refused = str(error)
             self.outside.add(host.name)
         elif isinstance(error, StoreError) and host.is_edited:
-            pass  # it refuses; somebody puts the names back
+            pass  # expected: the edited [[replicas]] is rejected, then restored
         elif isinstance(error, CorruptRecordError) and host.damaged:
             host.refused = str(error)
         elif isinstance(error, DiskFullError):
@@ -183,23 +184,23 @@ class World:
         self.restart_later(host, 0.5)
 
     def kill(self, host: Host) -> None:
-        """Kills a host's process."""
+        """Kill a host's process."""
         if host.is_running:
             host.app.close_files()
         host.kill()
 
     def power_off(self, host: Host) -> None:
-        """Switches a machine off."""
+        """Cut a host's power."""
         if host.is_running:
             host.app.close_files()
         host.power_off()
 
     def restart_later(self, host: Host, delay_s: float) -> None:
-        """Starts the host's process again after a while."""
+        """Restart a host's process after a delay."""
         self.network.after(delay_s, self.start, host)
 
     def crash_at(self, host: Host, operations: int, *, power: bool) -> None:
-        """Lets the process, or the machine, die in the middle of its disk operations."""
+        """Kill the process, or cut the power, after a given number of disk operations."""
 
         def die() -> None:
             self.trace.note(host.name, "crash point reached")
@@ -207,8 +208,8 @@ class World:
             files = host.disk.files
             if process is None or not process.is_alive:
                 return
-            # The rest of the running callback still executes; nothing it does leaves the machine,
-            # because its disk is off and its connections are gone.
+            # The running callback still finishes, but has no external effect: its disk is off and
+            # its connections are gone.
             if power:
                 self.power_off(host)
             else:
@@ -220,7 +221,7 @@ class World:
         host.disk.crash_in = operations
 
     def leader(self) -> Host | None:
-        """Returns the host that serves as leader in the highest term."""
+        """Return the serving leader with the highest term, or None."""
         best: Host | None = None
         term = -1
         for host in self.hosts.values():
@@ -230,7 +231,7 @@ class World:
         return best
 
     def serving(self) -> list[Host]:
-        """Returns every host that believes it serves as leader."""
+        """Return every host that believes it is the serving leader."""
         return [
             host
             for host in self.hosts.values()
@@ -238,23 +239,23 @@ class World:
         ]
 
     def at_acknowledgement(self, callback: Callable[[], None]) -> None:
-        """Calls back once, at the moment in which the next client is told that it is done."""
+        """Register a one-time callback for the next acknowledgement to a client."""
         self._after_acknowledgement.append(callback)
 
     def on_acknowledged(self) -> None:
-        """A client was told that it is done."""
+        """Run the callbacks that wait for an acknowledgement."""
         waiting, self._after_acknowledgement = self._after_acknowledgement, []
         for callback in waiting:
             callback()
 
-    # --- phases ------------------------------------------------------------------------------
+    # --- Phases ------------------------------------------------------------------------------
 
     async def observe(self) -> None:
-        """Looks at all nodes again and again; runs until cancelled."""
+        """Observe all nodes periodically until cancelled."""
         loop = self.loop
         cancelled: asyncio.Future[None] = loop.create_future()
 
-        def look() -> None:  # as a loop with `sleep` would, in half the time
+        def look() -> None:  # twice as fast as a loop with `sleep`
             if not cancelled.done():
                 self.observe_now()
                 loop.call_later(OBSERVE_S, loop.call_soon, look)
@@ -263,7 +264,7 @@ class World:
         await cancelled
 
     def observe_now(self) -> None:
-        """Looks at all nodes once."""
+        """Check all running nodes against the oracle, then call the watchers."""
         for host in self.hosts.values():
             if host.is_running and host.process is not None and host.app.node is not None:
                 self.oracle.observe(host.process.name, host.name, host.app.node, host.app.log)
@@ -271,7 +272,7 @@ class World:
             watch()
 
     def heal(self) -> None:
-        """Ends all faults and starts what is down."""
+        """End all faults, and resume or restart every host."""
         self.trace.note("WORLD", "heal")
         self._after_acknowledgement.clear()
         self.calm()
@@ -282,12 +283,12 @@ class World:
                 self.start(host)
 
     def heal_links(self) -> None:
-        """Restores what was cut; slow links stay slow."""
+        """Restore cut links. Slow links stay slow."""
         self.network.heal()
         self.trace.over(LINKS)
 
     def calm(self) -> None:
-        """Ends every fault of links and disks."""
+        """End all network and disk faults."""
         self.network.calm()
         self.trace.over(LINKS)
         for host in self.hosts.values():
@@ -295,10 +296,10 @@ class World:
         self.trace.over(DISKS)
 
     async def wait(self, what: str, condition: Callable[[], object], bound_s: float) -> float:
-        """Waits for a condition; returns how long it took.
+        """Wait for a condition and return the virtual time that it took.
 
         Raises:
-            LivenessError: It did not become true within the bound.
+            LivenessError: The condition did not hold within `bound_s`.
         """
         begin = self.loop.time()
         while not condition():
@@ -308,11 +309,11 @@ class World:
         return self.loop.time() - begin
 
     def healthy(self) -> list[Host]:
-        """Returns the hosts that can run."""
+        """Return the hosts that have not failed permanently."""
         return [host for host in self.hosts.values() if not host.refused]
 
     def converged(self) -> bool:
-        """Whether all healthy replicas have applied the same, all of it."""
+        """Return whether all healthy replicas have fully applied logs of equal length."""
         applied = set()
         for host in self.healthy():
             node = host.app.node if host.is_running else None
@@ -322,12 +323,12 @@ class World:
         return len(applied) == 1 and len(set(next(iter(applied)))) == 1
 
     def phase(self, name: str) -> None:
-        """Notes a phase in trace and history."""
+        """Record the start of a phase in the trace and the history."""
         self.trace.note("WORLD", f"phase {name}")
         self.history.append(Phase(name=name, t=self.now_ns()))
 
     def add_faults(self) -> None:
-        """Writes the faults into the history, with the proof that they bit."""
+        """Add the faults to the history, with evidence that they took effect."""
         held = self.network.held_back
         now_s = self.loop.time() - self.start_s
         for trouble in self.trace.faults:
@@ -344,13 +345,13 @@ class World:
             )
 
     def note(self, name: str, node: str, **details: Any) -> None:
-        """Adds a note to trace and history."""
+        """Add a note to the trace and the history."""
         self.trace.note(node, f"{name} {details}" if details else name)
         self.history.append(Note(name=name, t=self.now_ns(), node=node, details=details))
 
 
 async def bounded(work: Coroutine[Any, Any, Any], timeout_s: float) -> Any:
-    """Awaits something that may never end because its process is dead."""
+    """Await work with a timeout, since its process may have died."""
     task = asyncio.ensure_future(work)
     done, _ = await asyncio.wait({task}, timeout=timeout_s)
     if not done:
@@ -360,7 +361,7 @@ async def bounded(work: Coroutine[Any, Any, Any], timeout_s: float) -> Any:
 
 
 def definite(error: BaseException) -> bool:
-    """Whether an error says that nothing happened."""
+    """Return whether an error guarantees that the operation had no effect."""
     return bool(getattr(error, "definite", False)) and not isinstance(error, InvariantError)
 
 

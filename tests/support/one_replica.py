@@ -163,7 +163,7 @@ class OurReplica:
     def buffered_bytes(self, peer_id: str) -> int:
         return 0
 
-    def answer_early(self, applied: int, ready: int) -> bool:
+    def notify_committed(self, applied: int, ready: int) -> bool:
         return False
 
     def apply(self, entries: Sequence[Any]) -> bool:

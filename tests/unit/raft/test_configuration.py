@@ -278,7 +278,7 @@ def test_the_directory_knows_whose_it_is() -> None:
     with pytest.raises(StoreError, match="belongs to replica a, not to b"):
         membership(log, "b")
     log.members = b"garbage"
-    with pytest.raises(StoreError, match="not one of ours"):
+    with pytest.raises(StoreError, match="malformed"):
         membership(log)
 
 
