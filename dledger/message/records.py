@@ -1,4 +1,4 @@
-"""The stored layout of a message: what the CommitLog holds and a pull returns, byte for byte.
+"""Stored message layout, which is identical in the CommitLog and in pull responses.
 
 Big endian. Version 1 has a one-byte topic length; version 2, with a two-byte one, is used only for
 topics of more than 127 bytes, because several clients always read one byte. Hosts take 8 bytes

@@ -152,7 +152,7 @@ class ClientConnection(Link):
         )
 
     def ask(self, code: int, ext: Ext, body: Body, callback: AnswerCallback) -> Asked:
-        """Send a request without waiting for a slot. Check `has_capacity` first."""
+        """Send a request without waiting for a slot. Check `has_room` first."""
         asked = super().ask(code, ext, body, callback)
         self._inflight += 1
         return asked

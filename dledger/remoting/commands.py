@@ -241,7 +241,7 @@ _TRUE_TEXTS = frozenset({"true", "1", "yes"})
 class Command(msgspec.Struct):
     """A decoded request or response.
 
-    The receiving connection maintains `responded` and `is_parked`. The authorizer sets `principal`.
+    The receiving connection maintains `answered` and `waits`. The authorizer sets `asker`.
     `body` does not reference the receive buffer.
     """
 

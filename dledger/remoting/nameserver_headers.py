@@ -39,7 +39,7 @@ class RegisterBrokerResponse(Struct, kw_only=True):
     """Response to REGISTER_BROKER, with the group's leader as known to the nameserver.
 
     Attributes:
-        accepts_deltas: Whether the next registration may contain only the changes since this one
+        takes_changes: Whether the next registration may contain only the changes since this one
             (dledger extension).
         knows_users: Whether the nameserver has the broker group's users, or None if it does not
             need them (dledger extension).
