@@ -1,1 +1,1 @@
-"""The broker: state machine over store and raft, request processors, long polling."""
+"""The broker: a replica's state machine, request handlers and background services."""

@@ -1,9 +1,18 @@
-"""Runs one broker replica: `python -P -m broker --config broker.toml`, or its part of a cluster's
-plan: `--cluster cluster.toml --replica broker-a-0`.
+"""Entry point of a broker replica's process.
 
-Exit codes: 0 stopped by a signal; 1 could not start, or had to stop because its disk or its own
-code failed; 2 wrong arguments or configuration; 3 its group goes on without it, so that another
-start is of no use. Each failure is one line on standard error.
+Usage:
+
+    python -P -m broker --config broker.toml
+    python -P -m broker --cluster cluster.toml --replica broker-a-0
+
+Exit codes:
+
+    0  stopped by a signal
+    1  failed to start, or stopped after a disk failure or an internal error
+    2  invalid arguments or configuration
+    3  removed from its broker group or replaced; restarting will not help
+
+Each failure is reported as one line on standard error.
 """
 
 from __future__ import annotations
@@ -45,10 +54,10 @@ EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_LEFT = 3
 NO_MEMBER = (ReplicaRemovedError, ReplicaReplacedError)
-# Garbage is rare here: buffers and records are freed by their reference counts. The default
-# threshold of 700 would walk all live objects many times a second under load.
-# A sync thread needs the interpreter for a moment between two syncs; by default a busy event loop
-# keeps it waiting for 5 ms. benchmarks/produce.py: 5-13 % more messages, p99 8 % lower.
+# A sync thread needs the GIL briefly between two syncs, and by default a busy event loop makes it
+# wait for 5 ms. With a shorter switch interval, benchmarks/produce.py shows 5-13 % more messages
+# and an 8 % lower p99. Cyclic garbage is rare, and the default GC threshold of 700 would traverse
+# all live objects many times a second under load.
 SWITCH_INTERVAL_S = 0.0005
 GC_THRESHOLD = 20_000
 
@@ -58,28 +67,30 @@ def main(
     *,
     make_broker: Callable[[BrokerConfig], Broker] = Broker,
 ) -> int:
-    """Runs a replica until SIGTERM or SIGINT; returns the exit code.
+    """Run a replica until SIGTERM or SIGINT, and return the exit code.
 
     Args:
-        arguments: Of the command line; those of this process if None.
-        make_broker: Puts the replica together; tests give it other parts, such as a clock.
+        arguments: Command-line arguments. Defaults to those of this process.
+        make_broker: Broker factory. Tests use it to inject components such as a clock.
     """
     parser = argparse.ArgumentParser(
-        prog="python -P -m broker", description="One replica of a replicated message broker."
+        prog="python -P -m broker", description="Run one replica of a replicated message broker."
     )
     source = parser.add_mutually_exclusive_group(required=True)
     source.add_argument("--config", metavar="FILE", help="broker.toml")
-    source.add_argument("--cluster", metavar="FILE", help="the plan of a cluster")
-    parser.add_argument("--replica", metavar="NAME", help="which one of the plan")
-    parser.add_argument("--data", type=Path, metavar="DIR", help="instead of the plan's")
+    source.add_argument("--cluster", metavar="FILE", help="cluster plan file")
+    parser.add_argument(
+        "--replica", metavar="NAME", help=("name of the replica in the cluster plan")
+    )
+    parser.add_argument("--data", type=Path, metavar="DIR", help="override the data directory")
     options = parser.parse_args(arguments)
     if options.cluster is not None and options.replica is None:
-        parser.error("--cluster needs --replica NAME")
+        parser.error("--cluster requires --replica NAME")
     try:
         config = _load(options)
         log_to_standard_error(config.log_level)
     except ConfigError as error:
-        named = error.field == "config file"  # the file's own trouble: its text names it
+        named = error.field == "config file"  # this message already names the file
         file = options.config or options.cluster
         return _complain(str(error) if named else f"{file}: {error}", EXIT_USAGE)
     log_to_journal()
@@ -132,7 +143,7 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
             )
         ),
     )
-    # What exists now lives as long as the process: the collector need not look at it again.
+    # Existing objects live as long as the process, so exclude them from garbage collection.
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD, 20, 20)
@@ -145,7 +156,7 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
     try:
         await broker.stop()
     except DLedgerError as error:
-        # The disk that failed fails again while closing; that has been reported.
+        # A failed disk fails again on close. The first failure has already been reported.
         logger.error("not stopped cleanly: %s", error)
         return EXIT_FAILED
     finally:
@@ -159,18 +170,18 @@ def _exit_code(failure: BaseException) -> int:
 
 
 def _describe(broker: Broker) -> str:
-    """Returns what `systemctl status` shows."""
+    """Return the status line for `systemctl status`."""
     config = broker.config
     try:
         raft = broker.raft
     except BrokerNotReadyError:
-        return f"{config.replica_id} stops"
+        return f"{config.replica_id} is stopping"
     leader = f"led by {raft.leader_id}" if raft.leader_id else "no leader"
     return f"{config.replica_id}: {raft.role.value} of {config.broker_name}, {leader}"
 
 
 def _run(coroutine: Coroutine[Any, Any, int]) -> int:
-    """Runs the event loop, the fast one if it is there."""
+    """Run the coroutine on uvloop if installed, otherwise on the standard event loop."""
     factory: Callable[[], asyncio.AbstractEventLoop] | None = None
     try:
         import uvloop

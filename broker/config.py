@@ -1,7 +1,7 @@
 """Configuration of one broker replica, as read from `broker.toml`.
 
-The records check themselves: a wrong value raises `ConfigError`, which names the field, the value
-and the rule. Fields that must be equal on every replica of a group are marked *group*.
+Each section validates itself: an invalid value raises `ConfigError` with the field, the value and
+the rule. Fields marked *group* must be equal on all replicas of a broker group.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from dledger.tls.proxy_protocol import Balancers
 from store.state.producer_state import LaneLimits
 
 NAME = re.compile(r"[A-Za-z0-9_-]{1,127}")
-# Identifiers of replicas become file and log names elsewhere: letters, digits, dots, dashes.
+# Replica IDs appear in file names and logs, which restricts their characters.
 REPLICA_ID = re.compile(r"[A-Za-z0-9_.-]{1,127}")
 GROUP_SIZE_MAX = 9
-# What is marked *group* below, but for the founders: those are settled once the group has begun.
+# The settings marked *group*, except `replicas`, which matters only when the group is created.
 GROUP_SETTINGS = frozenset(
     {
         "cluster_name",
@@ -51,7 +51,7 @@ GROUP_SETTINGS = frozenset(
         "access.report_only",
     }
 )
-# Nobody has a reason to set these, so the documentation leaves them out. They are accepted.
+# Settings that are accepted but left out of the documentation, because they need no tuning.
 SETTLED = frozenset(
     {
         "digest_entries",
@@ -89,10 +89,10 @@ _PREFIX = "DLEDGER_BROKER"
 
 
 def parse_address(text: str, name: str = "address") -> tuple[str, int]:
-    """Splits `host:port`.
+    """Split `host:port` into host and port.
 
     Raises:
-        ConfigError: There is no host or no port in 0..65535.
+        ConfigError: The host is missing, or the port is not from 0 to 65535.
     """
     address = split_address(text)
     if address is None:
@@ -111,13 +111,13 @@ _LEVELS_MAX = 64
 
 
 def parse_levels(text: str) -> tuple[int, ...]:
-    """Returns the delays of levels 1, 2, … in ms.
+    """Parse delay levels and return the delays of levels 1, 2, … in milliseconds.
 
     Args:
-        text: As RocketMQ's `messageDelayLevel`: numbers with a unit of s, m, h or d.
+        text: Numbers with the unit s, m, h or d, as in RocketMQ's `messageDelayLevel`.
 
     Raises:
-        ConfigError: The text breaks the rules.
+        ConfigError: A delay or the number of levels is invalid.
     """
     levels: list[int] = []
     for word in text.split():
@@ -137,9 +137,9 @@ class ReplicaConfig:
     """One member of the Raft group.
 
     Attributes:
-        id: Unique in the group; in a plan, in the cluster.
-        address: Where clients reach it.
-        raft_address: Where the other replicas reach it.
+        id: Name of the replica. Unique in the broker group; in a cluster plan, in the cluster.
+        address: Address for clients.
+        raft_address: Address for Raft traffic from the other replicas.
     """
 
     id: str
@@ -155,25 +155,24 @@ class ReplicaConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class StoreSection:
-    """The replica's disk.
+    """Storage and retention.
 
     Attributes:
-        segment_bytes: Size of one file of the log.
+        segment_bytes: Size of one log segment.
         flush: `sync`: a send is acknowledged when a majority has synced it to disk. `async`: when a
             majority has it in its page cache, which is synced every 200 ms.
-        tail_cache_bytes: The newest log entries are kept in memory for followers.
-        disk_free_min_bytes: A leader with less free space refuses writes; reads go on. A new file
-            of the log must leave twice as much.
-        map_bytes: Initial size of the LMDB map, which grows by itself.
-        retention_hours: *group*. Messages older than this may be deleted, one file of the log at a
-            time.
+        tail_cache_bytes: Size of the in-memory cache of the newest log entries.
+        disk_free_min_bytes: A leader with less free space rejects writes but still serves reads. A
+            new log segment must leave twice this much free.
+        map_bytes: Initial size of the LMDB map, which grows automatically.
+        retention_hours: *group*. Messages older than this may be deleted, one segment at a time.
         retention_bytes: *group*. If the log is larger, the oldest messages are deleted; 0: no
             limit.
-        retention_free_bytes: With less free space on the leader, the oldest messages are deleted,
-            whatever their age; 0: never. Followers count once their full disks stop the group.
-        snapshot_interval_s: A synced copy of the state is made so often, and sooner after many
-            entries. Restarts after a crash of the machine and replicas that are far behind begin
-            with it.
+        retention_free_bytes: If the leader has less free space, the oldest messages are deleted
+            regardless of age; 0: never. Full follower disks have the same effect once they block
+            writes.
+        snapshot_interval_s: Time between snapshots of the state; shorter if many entries are
+            applied. Snapshots are used after a machine crash and for replicas that are far behind.
     """
 
     segment_bytes: int = 256 * 1024 * 1024
@@ -192,7 +191,9 @@ class StoreSection:
         _at_least("disk_free_min_bytes", self.disk_free_min_bytes, 0)
         for name in ("retention_hours", "snapshot_interval_s"):
             if not 0 < getattr(self, name) <= 1_000_000:
-                raise ConfigError(name, getattr(self, name), "must lie in (0, 1000000]")
+                raise ConfigError(
+                    name, getattr(self, name), ("must be greater than 0 and at most 1000000")
+                )
         for name in ("retention_bytes", "retention_free_bytes"):
             _at_least(name, getattr(self, name), 0)
         _between("map_bytes", self.map_bytes, 1024 * 1024, 1 << 40)
@@ -200,28 +201,29 @@ class StoreSection:
 
 @dataclass(frozen=True, kw_only=True)
 class LimitsSection:
-    """Limits. A request that exceeds one is refused, usually with its name; what is read at once is
-    cut.
+    """Resource limits. Reads are truncated to a limit; other requests beyond it are rejected.
+
+    The error usually names the limit.
 
     Attributes:
-        frame_bytes_max: Largest request of a client, except gRPC clients. After a larger one
-            the connection is closed.
-        grpc_request_bytes_max: Largest request of a gRPC client.
-        connections_max: Connections of clients; gRPC clients have as many again.
-        inflight_per_connection_max: Unanswered requests of one connection, not counting those that
-            wait for messages. Beyond it, the server stops reading the connection.
-        pending_bytes_max: Messages that are being replicated, in bytes.
-        parked_pulls_max: Pulls that wait for messages, about 1 KiB each. As many pops may wait.
-        parked_pulls_per_connection_max: The same for one connection. A push consumer has one
-            waiting pull for each of its queues.
-        pull_bytes_max: Largest answer to a pull, unless it is a single larger message.
-        pull_count_max: Most messages in an answer to a pull.
-        queue_count_max: Queues of one topic.
+        frame_bytes_max: Largest remoting request. A larger request closes the connection.
+        grpc_request_bytes_max: Largest gRPC request.
+        connections_max: Client connections. The limit applies to remoting and gRPC separately.
+        inflight_per_connection_max: In-flight requests per connection, not counting long polls. At
+            the limit, the server stops reading from the connection.
+        pending_bytes_max: Total size of the messages that are being replicated.
+        parked_pulls_max: Pulls waiting for messages, about 1 KiB each. The limit applies to pops
+            separately.
+        parked_pulls_per_connection_max: Waiting pulls per connection. A push consumer has one for
+            each of its queues.
+        pull_bytes_max: Largest pull response, unless it consists of a single larger message.
+        pull_count_max: Messages per pull response.
+        queue_count_max: Queues per topic.
         topics_max: Topics, including retry topics.
         groups_max: Consumer groups and producer groups.
-        members_max: Members of all groups that are connected to this replica.
-        forwards_max: Requests that a follower holds or has forwarded to the leader.
-        forward_bytes_max: The size of these requests.
+        members_max: Members of all consumer and producer groups connected to this replica.
+        forwards_max: Requests on a follower that wait for a leader or for the leader's response.
+        forward_bytes_max: Total size of the requests counted by `forwards_max`.
     """
 
     frame_bytes_max: int = FRAME_BYTES_MAX
@@ -243,38 +245,37 @@ class LimitsSection:
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
             _at_least(name, value, 1)
-        # A frame holds a batch of messages, its header and the properties.
+        # A frame must fit the largest message body plus its header and properties.
         floor = MESSAGE_BODY_BYTES_MAX + 64 * 1024
         if not floor <= self.frame_bytes_max <= FRAME_BYTES_MAX:
-            rule = f"must lie in {floor}..{FRAME_BYTES_MAX}"
+            rule = f"must be from {floor} to {FRAME_BYTES_MAX}"
             raise ConfigError("frame_bytes_max", self.frame_bytes_max, rule)
         _between("grpc_request_bytes_max", self.grpc_request_bytes_max, floor, 130 * 1024 * 1024)
 
 
 @dataclass(frozen=True, kw_only=True)
 class TimingSection:
-    """Intervals and deadlines.
+    """Intervals and timeouts.
 
     Attributes:
-        register_interval_s: How often the replica registers with each nameserver.
-        register_timeout_s: How long one registration may take.
-        forward_wait_s: How long a follower holds a request while there is no leader.
-        forward_timeout_s: How long a follower waits for the leader's answer.
-        offset_gather_ms: Committed consumer offsets are collected for this long and then replicated
-            together.
-        client_expiry_s: A client that sent no heartbeat for this long is removed from its groups.
-        idle_timeout_s: A connection on which nothing arrives is closed after this time.
-        suspend_max_s: A pull that finds nothing waits for messages for at most this long.
-        hold_max_s: A 5.x push consumer keeps a message while it lives, but at most this long; then
-            the message is delivered again.
-        disk_check_s: How often free disk space is checked.
-        preferred_leader_stable_s: A preferred leader that came back takes over when it has been
-            connected and up to date for this long.
-        retention_check_s: How often the replica looks for messages to delete.
-        retention_wait_s: Old messages are kept for a connected replica that still needs them, until
-            it has taken none for this long. It then gets a snapshot. If the disk is short of space,
-            they are kept for at most this long.
-        drain_s: How long a broker that stops waits for its unfinished requests.
+        register_interval_s: Time between registrations with each nameserver.
+        register_timeout_s: Timeout of one registration.
+        forward_wait_s: How long a follower keeps a request while there is no leader.
+        forward_timeout_s: How long a follower waits for the leader's response.
+        offset_gather_ms: Offset commits are collected for this long and replicated as one batch.
+        client_expiry_s: A client that sends no heartbeat for this long is removed from its groups.
+        idle_timeout_s: A connection that receives nothing for this long is closed.
+        suspend_max_s: Longest time that a pull waits for messages.
+        hold_max_s: Longest lease of a live 5.x push consumer on a message. After that, the message
+            is redelivered.
+        disk_check_s: Time between checks of free disk space.
+        preferred_leader_stable_s: The preferred leader takes over after it has been connected and
+            up to date for this long.
+        retention_check_s: Time between checks for messages to delete.
+        retention_wait_s: Old messages are kept for a connected replica that still needs them until
+            it makes no progress for this long. It then gets a snapshot. If disk space is low, they
+            are kept for at most this long.
+        drain_s: How long a stopping broker waits for in-flight requests.
     """
 
     register_interval_s: float = 10.0
@@ -308,9 +309,9 @@ class TimersSection:
 
     Attributes:
         delay_levels: *group*. Delays of levels 1, 2, …: numbers with the unit s, m, h or d.
-        delay_max_s: *group*. Longest delay that is not a level.
-        pending_max: Number of delayed messages that may wait; more are refused.
-        pending_bytes_max: The same as total size.
+        delay_max_s: *group*. Longest delay given as a time rather than as a level.
+        pending_max: Most delayed messages that may be pending; further ones are rejected.
+        pending_bytes_max: Largest total size of the pending delayed messages.
         recall_enable: Whether clients may recall a delayed message.
     """
 
@@ -329,15 +330,15 @@ class TimersSection:
 
 @dataclass(frozen=True, kw_only=True)
 class TransactionsSection:
-    """Checks: how the broker asks producers about transactions that they have not ended.
+    """Transaction checks, by which the broker asks producers about unfinished transactions.
 
     Attributes:
-        immunity_s: First check this long after the half message was stored, unless the message says
-            otherwise.
-        check_interval_s: Time between two checks.
-        check_max: After this many checks the transaction is given up, and its message moves to the
+        immunity_s: Time from storing a half message to its first check, unless the message
+            overrides it.
+        check_interval_s: Time between checks.
+        check_max: After this many checks, the transaction is abandoned and its message moves to the
             topic TRANS_CHECK_MAX_TIME_TOPIC.
-        age_max_s: A transaction of this age is given up, even if no producer could be asked.
+        age_max_s: A transaction of this age is abandoned, even if no producer could be reached.
     """
 
     immunity_s: float = 6.0
@@ -357,13 +358,13 @@ class AccessSection:
 
     Attributes:
         credentials: *group*. File with the cluster's own user and the key that encrypts the other
-            users' secrets; the same on every replica, readable only by its owner, or by the
-            servers' group if it belongs to root. With it, every request needs a user with the right
-            to do it. Without it, everything is allowed.
-        report_only: *group*. Refuse nothing, only write to the audit log what would be refused. For
-            introducing users on a running cluster.
-        audit_bytes_max: Size at which the audit log, `audit.log` in the data directory, is rotated;
-            four old files stay.
+            users' secrets. It must be readable only by its owner, or by the servers' Unix group if
+            root owns it. If set, every request requires a user with the necessary permission.
+            Otherwise all requests are allowed.
+        report_only: *group*. Allow all requests, and write those that would be denied to the audit
+            log. Use it to introduce users on a running cluster.
+        audit_bytes_max: Size at which `audit.log` in the data directory is rotated. Four old files
+            are kept.
     """
 
     credentials: Path | None = None
@@ -379,50 +380,51 @@ class AccessSection:
 
 @dataclass(frozen=True, kw_only=True)
 class BrokerConfig:
-    """All that one replica needs to know.
+    """The complete configuration of one replica.
 
     Attributes:
-        cluster_name: *group*. The cluster that this group belongs to.
-        broker_name: *group*. Name of the group.
-        replica_id: Which of `replicas` this process is.
-        replicas: *group*. The replicas with which the group begins, in the same order in every
-            file. After the first change of members, the group's log says who belongs to it; a
-            replica that was added later is also listed in its own file.
-        data_directory: Data of this replica; one process at a time can use it.
-        listen_host: Address to listen on, for clients and for all other ports.
-        listen_port: Port to listen on for clients, by default that of `address`. 0: any free port
-            (single replica only, with port 0 in `address`, too).
-        vip_port: Whether to listen also on the clients' port minus 2, where old Java clients and
-            RocketMQ's dashboard look for a broker. By default only beside port 10911.
-        grpc_port: Port for RocketMQ's 5.x clients (gRPC), usually 8081. By default none; 0: any
+        cluster_name: *group*. Name of the cluster.
+        broker_name: *group*. Name of the broker group.
+        replica_id: ID of this process's entry in `replicas`.
+        replicas: *group*. The initial members of the broker group, in the same order in every
+            file. After the first membership change, the log defines the members. A replica added
+            later must also be listed in its own file.
+        data_directory: Directory for this replica's data. Only one process at a time can use it.
+        listen_host: Address on which all ports listen.
+        listen_port: Port for clients. Default: the port of `address`. 0: any free port (only for a
+            single replica whose `address` also has port 0).
+        vip_port: Whether to listen also on the client port minus 2, which old Java clients and
+            RocketMQ's dashboard use. Default: only if the client port is 10911.
+        grpc_port: Port for RocketMQ's 5.x clients (gRPC), usually 8081. Disabled by default; 0: any
             free port.
-        grpc_advertised_address: Address that 5.x clients are told, as `host:port`, if they reach
-            this replica through a port mapping or load balancer. By default `advertised_host` or
-            the host in `replicas`, and `grpc_port`.
-        metrics_port: Port for `/metrics`, `/live` and `/ready`. By default none; 0: any free port.
-        metrics_token_file: File with the token that `/metrics` requires as `Authorization: Bearer`,
-            readable only by its owner, or by the servers' group if it belongs to root. It is read
-            again when it changes.
-        balancers: Addresses and networks of load balancers. Client connections from there must
-            begin with a PROXY header (version 1 or 2), which names the client's address.
-        advertised_host: Host that clients are told. By default the one in `replicas`.
-        shared_address: *group*. Second address that the leader listens on and the next leader takes
-            over, for RocketMQ's 4.x clients. Between machines it must be a virtual address.
-        nameservers: Addresses of all nameservers; the replica registers with each.
+        grpc_advertised_address: The `host:port` advertised to 5.x clients that reach this replica
+            through a port mapping or load balancer. Default: `advertised_host` or the host in
+            `replicas`, with `grpc_port`.
+        metrics_port: Port for `/metrics`, `/live` and `/ready`. Disabled by default; 0: any free
+            port.
+        metrics_token_file: File with the token that `/metrics` requires as `Authorization: Bearer`.
+            It must be readable only by its owner, or by the servers' Unix group if root owns it.
+            It is reloaded when it changes.
+        balancers: Addresses and networks of load balancers. Client connections from them must
+            begin with a PROXY header (version 1 or 2) that gives the client's address.
+        advertised_host: Host advertised to clients. Default: the host in `replicas`.
+        shared_address: *group*. Second address for RocketMQ's 4.x clients, on which the current
+            leader listens. If the replicas are on different machines, it must be a virtual address.
+        nameservers: Addresses of all nameservers. The replica registers with each.
         auto_create_topics: *group*. Whether sending to an unknown topic creates it.
-        auto_create_groups: *group*. Whether a new consumer group is created when its first member
+        auto_create_groups: *group*. Whether a consumer group is created when its first member
             connects.
-        default_queue_count: *group*. Most queues of a topic that is created by sending. Our clients
-            and RocketMQ's 4.x ask for 4; 5.x clients get this number. Read when the group starts
-            for the first time, later changed with `dledger config set`.
-        young_queue_bytes: For RocketMQ's clients: a new consumer group begins at a queue's first
-            message if that lies within this many newest bytes of the log, otherwise where the
-            client says. 0: always where the client says.
-        preferred_leader: *group*. The replica that leads whenever it can, to spread the leaders of
-            several groups.
-        digest_entries: *group*. After this many log entries, replicas compare their states.
-        log_level: Level of the process's log.
-        idempotence: What is remembered of producers. The leader's values hold for the group.
+        default_queue_count: *group*. Most queues of an automatically created topic. dledger and
+            RocketMQ 4.x clients request 4; 5.x clients get this number. Read when the broker group
+            first starts; change it later with `dledger config set`.
+        young_queue_bytes: For RocketMQ's clients: a new consumer group starts at a queue's first
+            message if that message is within this many bytes of the end of the log. Otherwise, and
+            always with 0, the client chooses the initial offset.
+        preferred_leader: *group*. The replica that leads whenever it can. Use it to spread the
+            leaders of several broker groups over machines.
+        digest_entries: *group*. Number of log entries between comparisons of the replicas' states.
+        log_level: Log level of the process.
+        idempotence: Limits of the producer state. The leader's values apply to the broker group.
     """
 
     replica_id: str
@@ -468,22 +470,22 @@ class BrokerConfig:
         for name in ("listen_port", "grpc_port", "metrics_port"):
             port = getattr(self, name)
             if port is not None and not 0 <= port <= 65_535:
-                raise ConfigError(name, port, "must lie in 0..65535")
+                raise ConfigError(name, port, "must be from 0 to 65535")
         self._check_ports()
         for name in ("shared_address", "grpc_advertised_address"):
             if getattr(self, name) is not None:
                 parse_address(getattr(self, name), name)
-        # As everywhere else, several may stand in one text.
+        # One string may list several addresses, as on the command line.
         nameservers = [each for text in self.nameservers for each in split_list(text)]
         object.__setattr__(self, "nameservers", nameservers)
         for nameserver in self.nameservers:
             parse_address(nameserver, "nameservers")
         if len(set(map(same_address, self.nameservers))) != len(self.nameservers):
-            raise ConfigError("nameservers", self.nameservers, "must not name one twice")
+            raise ConfigError("nameservers", self.nameservers, "must not contain duplicates")
         _at_least("digest_entries", self.digest_entries, 1)
         _at_least("young_queue_bytes", self.young_queue_bytes, 0)
         if not 1 <= self.default_queue_count <= self.limits.queue_count_max:
-            rule = "must lie in 1..limits.queue_count_max"
+            rule = "must be from 1 to limits.queue_count_max"
             raise ConfigError("default_queue_count", self.default_queue_count, rule)
 
     def _check_directory(self) -> None:
@@ -496,7 +498,7 @@ class BrokerConfig:
             )
 
     def _check_ports(self) -> None:
-        """Refuses two listeners on one port of this replica."""
+        """Reject a port that is assigned to two listeners of this replica."""
         ports = {
             "address": self.port,
             "raft_address": parse_address(self.replica.raft_address)[1],
@@ -507,12 +509,12 @@ class BrokerConfig:
         for name, port in ports.items():
             if port:
                 if port in seen:
-                    raise ConfigError(name, port, f"is the port of {seen[port]} already")
+                    raise ConfigError(name, port, f"is already used by {seen[port]}")
                 seen[port] = name
 
     def _check_replicas(self) -> None:
         if not 1 <= len(self.replicas) <= GROUP_SIZE_MAX:
-            rule = f"must be 1 to {GROUP_SIZE_MAX} replicas (1, 3 or 5 make sense to begin with)"
+            rule = f"must be 1 to {GROUP_SIZE_MAX} replicas (start with 1, 3 or 5)"
             raise ConfigError("replicas", len(self.replicas), rule)
         ids = [replica.id for replica in self.replicas]
         if self.replica_id not in ids:
@@ -537,54 +539,53 @@ class BrokerConfig:
 
     @property
     def replica(self) -> ReplicaConfig:
-        """This process's entry of `replicas`."""
+        """This process's entry in `replicas`."""
         return self.replicas[self.number]
 
     @property
     def number(self) -> int:
-        """Position of this replica in `replicas`, from 0."""
+        """The zero-based position of this replica in `replicas`."""
         return [replica.id for replica in self.replicas].index(self.replica_id)
 
     @property
     def follower_broker_id(self) -> int:
-        """Broker id under which this replica registers while it does not lead: number + 1."""
+        """The broker ID under which this replica registers as a follower: `number` + 1."""
         return self.number + 1
 
     @property
     def port(self) -> int:
-        """Port to bind for clients."""
+        """The port to bind for clients."""
         if self.listen_port is not None:
             return self.listen_port
         return parse_address(self.replica.address)[1]
 
     def advertised_address(self, bound_port: int) -> tuple[str, int]:
-        """Returns the host and port that clients are told.
+        """Return the host and port advertised to clients.
 
-        Args:
-            bound_port: The port really bound, for when the configured one is 0.
+        `bound_port` is used if the configured port is 0.
         """
         host, port = parse_address(self.replica.address)
         return self.advertised_host or host, port or bound_port
 
     def grpc_address(self, bound_port: int) -> str:
-        """Returns what gRPC clients are told, as `host:port`, given the port really bound."""
+        """Return the `host:port` advertised to gRPC clients, given the bound gRPC port."""
         if self.grpc_advertised_address is not None:
             return self.grpc_advertised_address
         return join_address(self.advertised_address(0)[0], bound_port)
 
 
 def load_broker_config(path: str | Path) -> BrokerConfig:
-    """Reads `broker.toml`; `DLEDGER_BROKER__STORE__FLUSH=async` and the like override it.
+    """Load `broker.toml` and apply overrides such as `DLEDGER_BROKER__STORE__FLUSH=async`.
 
     Raises:
-        ConfigError: The file or a value in it is wrong; the text names both.
+        ConfigError: The file or one of its values is invalid.
     """
     check_variables(os.environ)
     return load_config(BrokerConfig, path, env_prefix=_PREFIX)
 
 
 def changed_settled(config: BrokerConfig) -> list[str]:
-    """Returns which of the `SETTLED` keys have another value than the default."""
+    """Return the keys in `INTERNAL_SETTINGS` whose values differ from their defaults."""
     changed = []
     for key in sorted(SETTLED):
         section, _, name = key.rpartition(".")
@@ -596,10 +597,10 @@ def changed_settled(config: BrokerConfig) -> list[str]:
 
 
 def check_variables(environ: Mapping[str, str]) -> None:
-    """Refuses DLEDGER_BROKER_LOG_LEVEL: it would be taken for somebody else's.
+    """Reject misspelled overrides such as DLEDGER_BROKER_LOG_LEVEL, which would be ignored.
 
     Raises:
-        ConfigError: There is such a variable; the text has its right name.
+        ConfigError: A variable lacks a double underscore. The message gives the correct name.
     """
     for name, value in environ.items():
         _check_variable(name, value)
@@ -622,4 +623,4 @@ def _at_least(name: str, value: int, floor: int) -> None:
 
 def _between(name: str, value: int, floor: int, ceiling: int) -> None:
     if not floor <= value <= ceiling:
-        raise ConfigError(name, value, f"must lie in {floor}..{ceiling}")
+        raise ConfigError(name, value, f"must be from {floor} to {ceiling}")

@@ -31,7 +31,7 @@ from dledger.raft.group_configuration import Member
 from dledger.remoting.commands import Command
 from store.state.state_store import StateStore
 
-# After these nothing of this replica is to be trusted: the process ends.
+# Errors after which this replica's state cannot be trusted. They stop the process.
 FATAL_ERRORS = (InvariantError, DiskFailureError, CorruptRecordError)
 
 

@@ -1,4 +1,4 @@
-"""Decides who handles a request: this replica, or the leader; and turns errors into answers."""
+"""Request dispatch: authorization, routing to a handler or the leader, and error responses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """Hands requests to processors by their code."""
+    """Router of requests to handlers by request code."""
 
     def __init__(
         self,
@@ -48,12 +48,12 @@ class Dispatcher:
         self._forwarder: Forwarder | None = None
 
     def connect(self, routes: Mapping[int, Route], forwarder: Forwarder) -> None:
-        """Completes the dispatcher; it and its parts need each other."""
+        """Set the routes and the forwarder, which themselves depend on the dispatcher."""
         self._routes = routes
         self._forwarder = forwarder
 
     def handle(self, connection: Connection, command: Command) -> None:
-        """Answers a request, now or later."""
+        """Authorize a request and pass it to its handler or to the leader."""
         route = self._routes.get(command.code)
         if route is None:
             remark = f" request type {command.code} not supported"
@@ -79,8 +79,8 @@ class Dispatcher:
             self._fail(connection, command, error, route.place)
 
     def redirect(self, connection: Connection, command: Command) -> None:
-        """Hands a request that had no effect here to the leader, or refuses it."""
-        self._release_gathered()  # it came earlier, and must not reach the leader later
+        """Forward a request that had no effect here to the leader, or reject it."""
+        self._release_gathered()  # earlier offset commits must reach the leader first
         if self._forwarder is None:
             connection.reply_error(command, NotLeaderError())
             return
@@ -90,13 +90,13 @@ class Dispatcher:
             connection.reply_error(command, error)
 
     def background(self, handle: HandleAsync, place: Place = Place.LEADER) -> Handle:
-        """Returns a handler that runs a coroutine for each request."""
+        """Wrap a coroutine function in a handler that starts one task per request."""
 
         async def run(connection: Connection, command: Command) -> None:
             try:
                 await handle(connection, command)
             except asyncio.CancelledError:
-                error = LeadershipLostError("the broker stops; the outcome is unknown")
+                error = LeadershipLostError("the broker is stopping; the outcome is unknown")
                 connection.reply_error(command, error)
                 raise
             except Exception as error:
@@ -112,7 +112,7 @@ class Dispatcher:
         self, connection: Connection, command: Command, error: Exception, place: Place
     ) -> None:
         if command.answered:
-            logger.error("request failed after its answer: code=%d", command.code, exc_info=error)
+            logger.error("request failed after responding: code=%d", command.code, exc_info=error)
         elif isinstance(error, NotLeaderError) or (
             place is Place.HERE_THEN_LEADER
             and isinstance(error, RequestError)

@@ -1,22 +1,19 @@
-"""What a replica does with requests that only the leader can answer.
+"""Forwarding of leader-only requests from a follower to the leader.
 
-Official clients learn of a new leader only when they look at the route again, up to 30 s later. So
-a replica that does not lead hands such requests on, one hop, and waits a little for an election to
-end. Our own client says that it would rather know: it gets a definite refusal with the leader's
-address, and goes there itself.
+RocketMQ's clients learn of a new leader only at their next route refresh, up to 30 s later. A
+follower therefore forwards such requests, for one hop only, and waits briefly for an election to
+finish. The dledger client opts out: it gets a definite rejection with the leader's address and
+connects to the leader itself.
 
-A forwarded request that fails after it was sent may have taken effect, and the answer says so;
-before that it is tried again until the time is up. A pull has no effect, so it is tried again also
-afterwards. So is, once there is another leader, an acknowledgement, and a message of RocketMQ's
-clients: the leader knows by the message's id whether it is stored. Not all of these clients would
-send it again themselves, and others would have it stored twice. Pulls and pops may wait at the
-leader for as long as they ask for.
+A request that fails before it is sent is retried until its deadline. A request that fails
+afterwards may have taken effect, and the response says so. The exceptions are:
 
-Requests that wait until somebody leads.
+* Pulls have no effect and are always retried.
+* Acks are retried once there is a new leader.
+* Single sends of RocketMQ's clients are retried once there is a new leader, which deduplicates
+  them by message ID. Some of these clients would not retry, and others would create a duplicate.
 
-Were thousands of them to try together, the turn of the event loop in which they do would last
-longer than followers wait for a sign of their leader, and the next election would begin. So a few
-try first, and if one gets through, the others follow in portions.
+Forwarded pulls and pops may long-poll at the leader for the time that they request.
 """
 
 from __future__ import annotations
@@ -59,17 +56,21 @@ from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
 
-# A new leader is noticed by an event; this is for the one that is known and does not serve yet.
+# Leader changes arrive as events. Polling covers a leader that is known but not serving yet.
 RETRY_PAUSE_S: Final = 0.1
 FIRST: Final = 8
 PER_TURN: Final = 32
 
 
 class QueueOfWaiting:
-    """Says to each who waits when it is worth another try. Loop only."""
+    """Queue of requests that wait for a leader. Call on the event loop.
+
+    Retrying thousands of requests in one loop iteration would delay heartbeats and trigger another
+    election. A few requests therefore retry first. If one succeeds, the others follow in batches.
+    """
 
     def __init__(self) -> None:
-        self._waiting: dict[asyncio.Future[None], None] = {}  # in the order in which they came
+        self._waiting: dict[asyncio.Future[None], None] = {}  # in arrival order
         self._timer: asyncio.TimerHandle | None = None
         self._to_follow = 0
 
@@ -77,7 +78,7 @@ class QueueOfWaiting:
         return len(self._waiting)
 
     async def wait(self, timeout_s: float) -> None:
-        """Waits for a turn, but not longer than that."""
+        """Wait until it is time to retry, or until the timeout expires."""
         loop = asyncio.get_running_loop()
         turn: asyncio.Future[None] = loop.create_future()
         self._waiting[turn] = None
@@ -91,11 +92,11 @@ class QueueOfWaiting:
             self._waiting.pop(turn, None)
 
     def let_first_try(self) -> None:
-        """Lets a few try: perhaps somebody leads."""
+        """Wake the first few requests to probe for a leader."""
         self._let(FIRST)
 
     def let_all_follow(self) -> None:
-        """Lets all who wait now try, in portions: somebody leads."""
+        """Wake all waiting requests, one batch per loop iteration."""
         is_under_way = self._to_follow > 0
         self._to_follow = len(self._waiting)
         if not is_under_way:
@@ -129,13 +130,13 @@ EXT_BORN_HOST = "dlBornHost"
 EXT_LANGUAGE = "dlLanguage"
 EXT_ONCE = "dlOnce"
 _ID_MARK = f"{Property.UNIQUE_KEY}\x01"
-# What the old leader gets to answer in before it counts as silent: a stopped process never does.
+# Grace period for a former leader's responses. A paused process would never respond.
 LAST_ANSWERS_S = 0.5
 _PULLS = (RequestCode.PULL_MESSAGE, RequestCode.LITE_PULL_MESSAGE)
-# In which fields pulls and pops say for how many milliseconds they are to wait.
+# Fields that hold the long-poll time of pulls and pops, in milliseconds.
 _HOLD_FIELDS = ("suspendTimeoutMillis", "pollTime")
 _ACKNOWLEDGEMENTS = (RequestCode.ACK_MESSAGE, RequestCode.BATCH_ACK_MESSAGE)
-# In which fields of a single message its properties are, and whether it is a batch after all.
+# The names of the properties field and the batch flag, by request code.
 _MESSAGE_FIELDS = {
     RequestCode.SEND_MESSAGE: ("properties", "batch"),
     RequestCode.SEND_MESSAGE_V2: ("i", "m"),
@@ -148,20 +149,20 @@ SENDS = (
 
 
 def language_of(command: Command) -> str:
-    """Returns the language of the client that asks, also if another replica handed it on."""
+    """Return the language of the original client, even if the request was forwarded."""
     return command.ext.get(EXT_LANGUAGE) or command.language
 
 
 @dataclass(frozen=True, kw_only=True)
 class ForwarderLimits:
-    """How much and how long a replica holds for others.
+    """Limits on forwarded requests.
 
     Attributes:
         wait_s: How long a request waits for a leader.
-        timeout_s: How long it then waits for the leader's answer.
-        hold_max_s: How much longer if the request asks the leader to wait for messages.
-        count_max: Requests held or under way, and as many pulls and pops.
-        bytes_max: The bytes of their bodies.
+        timeout_s: How long a request waits for the leader's response.
+        hold_max_s: Longest extension of `timeout_s` for a long poll.
+        count_max: Most waiting or in-flight requests. Long polls are counted separately.
+        bytes_max: Largest total size of the request bodies.
     """
 
     wait_s: float
@@ -172,7 +173,10 @@ class ForwarderLimits:
 
 
 class Forwarder:
-    """Hands requests on to the leader. Satisfies `RaftListener`."""
+    """Proxy that forwards requests to the leader. Implements `RaftListener`.
+
+    `handle_here` receives a waiting request if this replica becomes the leader.
+    """
 
     def __init__(
         self,
@@ -186,18 +190,6 @@ class Forwarder:
         counters: Counters,
         limits: ForwarderLimits,
     ) -> None:
-        """Prepares forwarding.
-
-        Args:
-            raft: Who leads.
-            client: Connections to the other replicas.
-            tasks: Owner of the requests under way.
-            replica_id: This replica.
-            address_of: Client address of a replica.
-            handle_here: Takes a request when this replica has become the leader meanwhile.
-            counters: Where forwarded requests are counted.
-            limits: Bounds.
-        """
         self._raft = raft
         self._client = client
         self._tasks = tasks
@@ -207,18 +199,19 @@ class Forwarder:
         self._counters = counters
         self._limits = limits
         self._count = 0
-        self._polls = 0  # counted apart, for they may wait long
+        self._polls = 0  # counted separately, because they may wait for long
         self._bytes = 0
-        self._asked: dict[str, int] = {}  # requests under way by the address that was asked
+        self._asked: dict[str, int] = {}  # number of in-flight requests by address
         self._waiting = QueueOfWaiting()
-        self._is_anybody_held = False  # until somebody gets an answer
+        self._is_anybody_held = False  # reset when a forward succeeds
 
     def forward(self, connection: Connection, command: Command) -> None:
-        """Answers a request that only the leader can answer, now or later.
+        """Forward a request in the background and relay the response.
+
+        A request that was already forwarded, or that opts out of forwarding, is rejected.
 
         Raises:
-            NotLeaderError: The request has made its hop already.
-            FlowControlError: Too much is held.
+            FlowControlError: Too many requests or bytes are being forwarded.
         """
         ext = command.ext
         if ext.get(EXT_FORWARDED) or ext.get(EXT_NO_FORWARD):
@@ -241,12 +234,12 @@ class Forwarder:
         self._tasks.spawn(self._run(connection, command, size), name)
 
     def refuse(self, connection: Connection, command: Command) -> None:
-        """Answers "not the leader", with the leader's address if it is known."""
+        """Respond with "not the leader", including the leader's address if known."""
         error = NotLeaderError(self._raft.leader_id, self._raft.term)
         ext: dict[str, object] = {
             EXT_OUTCOME: OUTCOME_REFUSED,
             EXT_TERM: self._raft.term,
-            # None is left out.
+            # The field is omitted if the address is None.
             EXT_LEADER_ADDRESS: self._address_of(self._raft.leader_id),
         }
         connection.reply(command, ResponseCode.SERVICE_NOT_AVAILABLE, ext, str(error))
@@ -254,24 +247,24 @@ class Forwarder:
     # --- RaftListener -----------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Wakes those who wait for a leader: it is here."""
+        """Wake all waiting requests, because this replica now leads."""
         self._waiting.let_all_follow()
 
     def on_stopped_serving(self) -> None:
-        """Does nothing: there is no new leader yet."""
+        """Do nothing: there is no new leader yet."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Wakes those who wait for a leader, and soon those who wait for the one before."""
+        """Probe the new leader, and abandon requests to the old one after a grace period."""
         if leader_id is not None:
             self._waiting.let_first_try()
             if self._asked:
                 loop = asyncio.get_running_loop()
                 loop.call_later(LAST_ANSWERS_S, self._leave_silent, leader_id)
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------
 
     def _leave_silent(self, leader_id: str) -> None:
-        """Ends what still waits for a replica that has been replaced; its outcome is unknown."""
+        """Fail the requests still in flight to former leaders. Their outcome is unknown."""
         if self._raft.leader_id == leader_id:
             address_now = self._address_of(leader_id)
             for address in [address for address in self._asked if address != address_now]:
@@ -293,14 +286,14 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._limits.wait_s
         unknown: LeadershipLostError | None = None
-        term = -1  # in which an attempt came to an unknown end
+        term = -1  # the term of the last attempt with an unknown outcome
         while True:
             may_ask = self._raft.term > term
             if self._raft.is_serving and may_ask:
                 self._handle_here(connection, command)
                 return
             address = self._address_of(self._raft.leader_id)
-            # If this replica itself is said to lead, it is waiting for its no-op.
+            # If this replica is the leader but not serving, its no-op entry is not applied yet.
             elsewhere = self._raft.leader_id != self._replica_id
             if address and elsewhere and may_ask:
                 asked_in = self._raft.term
@@ -327,7 +320,7 @@ class Forwarder:
             await self._waiting.wait(remaining)
 
     async def _attempt(self, address: str, connection: Connection, command: Command) -> bool:
-        """Sends a request to the leader; False if it had no effect and may be tried again."""
+        """Send a request to the leader. Return False if it had no effect and may be retried."""
         ext: dict[str, object] = {**command.ext, EXT_FORWARDED: "1", **on_behalf_of(command)}
         if command.language != LANGUAGE:
             ext[EXT_LANGUAGE] = command.language
@@ -350,7 +343,7 @@ class Forwarder:
             if command.code in _PULLS:
                 return False
             raise LeadershipLostError(
-                f"the leader at {address} did not answer; the outcome is unknown: {error}"
+                f"the leader at {address} did not respond; the outcome is unknown: {error}"
             ) from error
         except ClientClosedError:
             raise
@@ -366,7 +359,7 @@ class Forwarder:
         return True
 
     def _patience_s(self, command: Command) -> float:
-        """Returns how long the leader may take for an answer."""
+        """Return the response timeout for a forwarded request."""
         patience_s = self._limits.timeout_s
         if command.code in LONG_POLLS:
             wanted_ms = max(map(_number, map(command.ext.get, _HOLD_FIELDS)))
@@ -374,7 +367,7 @@ class Forwarder:
         return patience_s
 
     def _is_stale_leader(self, answer: Command) -> bool:
-        """Tells whether the supposed leader refused because it does not lead (any more)."""
+        """Return whether the response says that the replica is not the leader."""
         return (
             answer.code == ResponseCode.SERVICE_NOT_AVAILABLE
             and answer.ext.get(EXT_OUTCOME) == OUTCOME_REFUSED
@@ -383,22 +376,22 @@ class Forwarder:
 
 
 def _is_known_by_id(command: Command) -> bool:
-    """Whether a leader can tell if it has a message already, of a client that does not ask that."""
+    """Return whether this is a RocketMQ client's single send that can be deduplicated by ID."""
     if command.code not in _MESSAGE_FIELDS or language_of(command) == LANGUAGE:
         return False
     properties, batch = _MESSAGE_FIELDS[RequestCode(command.code)]
     return (
         _ID_MARK in command.ext.get(properties, "")
-        and command.ext.get(batch, "false") != "true"  # it has an id for each message
+        and command.ext.get(batch, "false") != "true"  # a batch has one ID per message
     )
 
 
 def _store_once(command: Command) -> None:
-    """Has whoever leads next look for the message before it stores it."""
+    """Mark a send so that the next leader deduplicates it by message ID."""
     command.ext[EXT_ONCE] = "true"
-    command.raw_ext = None  # these fields count from now on
+    command.raw_ext = None  # the raw fields are now out of date
 
 
 def _number(text: str | None) -> int:
-    """Returns what a field says; 0 for what is no number, which the leader will refuse."""
+    """Parse a non-negative integer field. Return 0 if invalid; the leader rejects the request."""
     return int(text) if text and text.isascii() and text.isdigit() else 0

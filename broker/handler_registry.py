@@ -1,4 +1,4 @@
-"""Which method answers which request code, and where: said beside the method itself."""
+"""The `@handles` decorator and the routing table built from it."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ Handle = Callable[[Connection, Command], None]
 HandleAsync = Callable[[Connection, Command], Awaitable[None]]
 Method = TypeVar("Method", bound=Callable[..., Awaitable[None] | None])
 
-_MARK = "_answers"
+_MARK = "_handles"
 
 
 class Place(Enum):
-    """Where a request is answered."""
+    """The replicas that may handle a request."""
 
     HERE = "any replica"
     LEADER = "the serving leader only"
-    HERE_THEN_LEADER = "any replica; what it does not find, the leader may have"
+    HERE_THEN_LEADER = "any replica; a follower forwards the request if it fails there"
 
 
 class Route(NamedTuple):
-    """How requests of one code are handled."""
+    """The routing policy, handler and required permissions of a request code."""
 
     place: Place
     handle: Handle
@@ -38,13 +38,13 @@ class Route(NamedTuple):
 
 
 class Answering(NamedTuple):
-    """What a method says of itself.
+    """Description of a method decorated with `handles`.
 
     Attributes:
-        name: Of the method.
-        codes, place, needs: As given to `answers`.
-        is_coroutine: Whether it is one.
-        about: Its docstring.
+        name: The method's name.
+        codes, handled_by, needs: The arguments given to `handles`.
+        is_coroutine: Whether the method is a coroutine function.
+        about: The method's docstring.
     """
 
     name: str
@@ -61,12 +61,9 @@ def settle(
     error: DLedgerError | None,
     redirect: Callable[[Connection, Command], None],
 ) -> None:
-    """Answers a request without a body, whatever became of it.
+    """Send an empty success response, or an error response if `error` is set.
 
-    Args:
-        connection, command: The request.
-        error: Why it failed, None if it did not.
-        redirect: Takes a request that had no effect because this replica no longer leads.
+    After a `NotLeaderError`, the request had no effect and is passed to `redirect` instead.
     """
     if error is None:
         connection.reply(command)
@@ -77,13 +74,14 @@ def settle(
 
 
 def answers(*codes: RequestCode, at: Place, needs: Sequence[Touch]) -> Callable[[Method], Method]:
-    """Marks a processor's method as the one that answers requests of these codes.
+    """Mark a method as the handler of the given request codes.
 
-    `needs` says what such a request touches, and who may do that.
+    `at` selects the replicas that may handle the request, and `needs` declares the required
+    permissions.
 
-    The method takes the connection and the command. It answers at once through
-    `connection.reply`, or later from a callback, or is a coroutine function. It raises a
-    `DLedgerError` to refuse, which the dispatcher turns into the answer.
+    The method takes the connection and the command. It responds through `connection.reply`, either
+    immediately, from a later callback, or as a coroutine. To reject the request, it raises a
+    `DLedgerError`, which the dispatcher turns into an error response.
     """
 
     def mark(method: Method) -> Method:
@@ -96,18 +94,18 @@ def answers(*codes: RequestCode, at: Place, needs: Sequence[Touch]) -> Callable[
 def routes_of(
     processors: Iterable[object], background: Callable[[HandleAsync, Place], Handle]
 ) -> dict[int, Route]:
-    """Returns the handler of every request code that the processors answer.
+    """Build the routing table, keyed by request code.
 
     Args:
-        processors: Objects with methods marked by `answers`.
-        background: Makes a handler out of a coroutine function.
+        processors: Objects with methods decorated with `handles`.
+        background: Wraps a coroutine function in a synchronous handler.
     """
     routes: dict[int, Route] = {}
     for processor in processors:
         kind: Any = type(processor)
         for method in answering(kind):
             for code in method.codes:
-                invariant(code not in routes, "two methods answer one code", code=int(code))
+                invariant(code not in routes, "two handlers for one request code", code=int(code))
                 handle = getattr(processor, method.name)
                 if method.is_coroutine:
                     handle = background(handle, method.place)
@@ -115,9 +113,9 @@ def routes_of(
     return routes
 
 
-@functools.cache  # looking for them takes longer than the rest of a broker's start
+@functools.cache  # the inspection takes longer than the rest of a broker's startup
 def answering(type_: type) -> list[Answering]:
-    """Returns a processor's answering methods; one that overrides such a method is one, too."""
+    """Return the handler methods of a class, including undecorated overrides of handlers."""
     found = []
     for name, method in inspect.getmembers_static(type_, inspect.isfunction):
         marks = (getattr(vars(base).get(name), _MARK, None) for base in type_.__mro__)

@@ -1,6 +1,7 @@
-"""Loads pysyncobj without `cryptography`. Imported first by a broker's own process, and only there.
+"""Import of pysyncobj without `cryptography`, which saves 6 MB of memory.
 
-pysyncobj loads that library if it is installed, for a transport that we do not use. It takes 6 MB.
+pysyncobj imports `cryptography`, if installed, for a transport that dledger does not use. Only a
+dedicated broker process imports this module, before any other.
 """
 
 import importlib

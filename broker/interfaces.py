@@ -1,4 +1,4 @@
-"""What a broker asks of Raft and of its log: protocols."""
+"""The protocols through which handlers use Raft and the CommitLog."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dledger.raft.membership_changes import Changes
 
 
 class RaftView(Protocol):
-    """What the broker asks of Raft; `dledger.raft.RaftNode` is one."""
+    """The part of `dledger.raft.RaftNode` that the broker uses."""
 
     @property
     def role(self) -> Role: ...  # noqa: D102 - as RaftNode
@@ -46,11 +46,11 @@ class RaftView(Protocol):
     def levels(self) -> dict[str, int]: ...  # noqa: D102
 
     def add_listener(self, listener: RaftListener) -> None:
-        """Tells the listener about leadership from now on."""
+        """Subscribe a listener to leadership changes."""
         ...
 
     def peer_progress(self) -> dict[str, dict[str, int]]:
-        """On a leader: how far each follower is."""
+        """Return the replication progress of each follower. Leader only."""
         ...
 
     def propose(
@@ -59,37 +59,37 @@ class RaftView(Protocol):
         callback: Callable[[object, DLedgerError | None], None],
         on_committed: Callable[[], bool] | None = None,
     ) -> None:
-        """Proposes a command; raises when it refuses, otherwise calls back once.
+        """Propose a command. Either raise an error or call `callback` exactly once.
 
-        Before that, it may call `on_committed`; see `RaftNode`.
+        `on_committed` may be called before `callback`; see `RaftNode`.
         """
         ...
 
     async def submit(self, command: Any) -> object:
-        """Proposes a command and waits until it is applied."""
+        """Propose a command and wait until it is applied."""
         ...
 
     async def transfer_leadership(
         self, target: str | None = None, *, timeout_s: float = ...
     ) -> str | None:
-        """Hands the leadership to another replica."""
+        """Transfer leadership to another replica."""
         ...
 
     def apply_answered(self) -> None:
-        """Applies the entries that were answered ahead of it."""
+        """Apply the entries that were acknowledged before being applied."""
         ...
 
     async def read_barrier(self) -> None:
-        """Waits until what is read here includes everything acknowledged before."""
+        """Wait until local reads include every write acknowledged before the call."""
         ...
 
     async def apply_barrier(self) -> None:
-        """Waits until the followers that can be reached have applied what this leader has."""
+        """Wait until the reachable followers have applied everything that this leader has."""
         ...
 
 
 class LogView(Protocol):
-    """What the broker reads of the CommitLog."""
+    """Read-only view of the CommitLog."""
 
     @property
     def first_index(self) -> int:
@@ -103,27 +103,27 @@ class LogView(Protocol):
 
     @property
     def offset_min(self) -> int:
-        """First physical offset held."""
+        """Physical offset of the oldest retained byte."""
         ...
 
     @property
     def offset_end(self) -> int:
-        """Where the next record will begin."""
+        """Physical offset at which the next record will start."""
         ...
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the log on disk."""
+        """Size of the log on disk."""
         ...
 
     def locate(self, physical_offset: int) -> tuple[int, int] | None:
-        """Returns index and term of the entry that holds a byte."""
+        """Return the index and term of the entry that contains a physical offset."""
         ...
 
     def read(self, physical_offset: int, size_bytes: int) -> memoryview:
-        """Returns stored bytes."""
+        """Return the bytes stored at a physical offset."""
         ...
 
     def read_entries(self, first: int, count_max: int, bytes_max: int) -> Sequence[LogEntry]:
-        """Returns consecutive entries from `first`, none if it is not held."""
+        """Return consecutive entries from index `first`, or none if it is not in the log."""
         ...

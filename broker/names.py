@@ -1,11 +1,11 @@
-"""Topics and groups that mean something by their name alone. Pure.
+"""Names of system topics, system consumer groups, and retry and dead-letter topics. No I/O.
 
-The system topics are ordinary replicated topics: the first leader of a group creates those that
-are missing as soon as it serves. Until then, and for good measure always, a registration lists
-them from here, so that a route for the template topic exists from the first registration on.
+System topics are ordinary replicated topics. A leader creates any that are missing when it starts
+to serve. Registrations always list them from this module, so the template topic has a route from
+the first registration on.
 
-Source: RocketMQ `TopicValidator`, `MixAll`, `TopicConfigManager`. We differ: the topics of
-transactions are created with the first one, and that of traces is always there.
+Source: RocketMQ `TopicValidator`, `MixAll`, `TopicConfigManager`. Unlike in RocketMQ, the
+transaction topics are created with the first transaction, and the trace topic always exists.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ DELAY_LEVELS = 18  # queues of the schedule topic
 SYSTEM_TOPIC_PREFIX = "rmq_sys_"
 SYSTEM_GROUP_PREFIX = "CID_RMQ_SYS_"
 
-# Clients may not send to these: what lies in them is the broker's own.
+# Internal topics to which clients may not send.
 FORBIDDEN_SEND_TOPICS = frozenset(
     {
         SCHEDULE_TOPIC,
@@ -42,7 +42,7 @@ FORBIDDEN_SEND_TOPICS = frozenset(
     }
 )
 
-# Where messages lie under another name than that of the topic they belong to.
+# Topics that store messages on behalf of other topics.
 HIDING_TOPICS = frozenset(
     {SCHEDULE_TOPIC, TIMER_TOPIC, "RMQ_SYS_TRANS_HALF_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
 )
@@ -75,14 +75,14 @@ _SYSTEM_GROUPS = frozenset(
 def system_topics(
     *, cluster_name: str, broker_name: str, template_queue_count: int, auto_create: bool
 ) -> list[TopicConfig]:
-    """Returns the topics that exist without anybody asking.
+    """Return the topics that every broker group creates automatically.
 
     Args:
-        cluster_name: A topic of this name exists; clients fall back to its route.
-        broker_name: So does one of this name, for checks of a single broker.
-        template_queue_count: Queues of the template TBW102.
-        auto_create: Without it there is no template, so that sends to unknown topics fail early,
-            for want of a route.
+        cluster_name: Becomes a topic, whose route clients use as a fallback.
+        broker_name: Becomes a topic, used to check a single broker group.
+        template_queue_count: Number of queues of the template topic TBW102.
+        auto_create: Whether to include the template. Without it, sends to unknown topics fail
+            early, because they find no route.
     """
     everything = int(Permission.READ | Permission.WRITE | Permission.INHERIT)
     topics = [
@@ -102,27 +102,27 @@ def system_topics(
 
 
 def reply_topic(cluster_name: str) -> str:
-    """Returns the topic to which answers to requests are sent; none is stored there."""
+    """Return the name of the topic for request-reply replies, which are never stored."""
     return f"{cluster_name}_REPLY_TOPIC"
 
 
 def parking_topics() -> list[TopicConfig]:
-    """Returns the topics in which delayed messages wait: a queue per delay level; all others."""
+    """Return the topics for pending delayed messages: one for delay levels, one for times."""
     return [_topic(SCHEDULE_TOPIC, DELAY_LEVELS), _topic(TIMER_TOPIC, 1)]
 
 
 def dead_letter_topic(group: str) -> str:
-    """Returns the name of the topic of a group's dead letters."""
+    """Return the name of a consumer group's dead-letter topic."""
     return DEAD_LETTER_PREFIX + group
 
 
 def dead_letter_topic_config(group: str) -> TopicConfig:
-    """Returns the topic of a group's dead letters."""
+    """Return the configuration of a consumer group's dead-letter topic."""
     return _topic(dead_letter_topic(group), 1)
 
 
 def is_system_topic(name: str, *, cluster_name: str, broker_name: str) -> bool:
-    """Tells whether a topic belongs to the broker: it is not created, changed or deleted."""
+    """Return whether a topic is reserved, so that clients cannot create, change or delete it."""
     return (
         name in _RESERVED_TOPICS
         or name.startswith(SYSTEM_TOPIC_PREFIX)
@@ -131,32 +131,32 @@ def is_system_topic(name: str, *, cluster_name: str, broker_name: str) -> bool:
 
 
 def system_topic_names(*, cluster_name: str, broker_name: str) -> list[str]:
-    """Returns the names of all reserved topics, sorted, for code 305."""
+    """Return the sorted names of all reserved topics."""
     return sorted(_RESERVED_TOPICS | {cluster_name, broker_name, f"{cluster_name}_REPLY_TOPIC"})
 
 
 def is_system_group(name: str) -> bool:
-    """Tells whether a group is built in."""
+    """Return whether a consumer or producer group is built in."""
     return name in _SYSTEM_GROUPS or name.startswith(SYSTEM_GROUP_PREFIX)
 
 
 def retry_topic(group: str) -> str:
-    """Returns the name of a group's retry topic."""
+    """Return the name of a consumer group's retry topic."""
     return RETRY_PREFIX + group
 
 
 def retry_topic_config(group: str, queue_count: int) -> TopicConfig:
-    """Returns the retry topic that a consumer group needs."""
+    """Return the configuration of a consumer group's retry topic."""
     return _topic(retry_topic(group), max(1, queue_count))
 
 
 def group_of_retry_topic(topic: str) -> str | None:
-    """Returns the group whose retry topic this is, None for other topics."""
+    """Return the consumer group that owns a retry topic, or None for any other topic."""
     return topic[len(RETRY_PREFIX) :] if topic.startswith(RETRY_PREFIX) else None
 
 
 def is_dead_letter_topic(topic: str) -> bool:
-    """Tells whether a topic holds a group's dead letters."""
+    """Return whether a topic is a dead-letter topic."""
     return topic.startswith(DEAD_LETTER_PREFIX)
 
 

@@ -1,4 +1,4 @@
-"""One broker replica: puts log, state, Raft and remoting server together and ends them again."""
+"""The `Broker` class, which starts and stops a replica's log, state, Raft node and servers."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ from store.state.state_store import StateStore
 logger = logging.getLogger(__name__)
 
 UNREGISTER_S = 0.5
-# Old clients of RocketMQ send at this distance below a broker's port, usually this one.
+# Old RocketMQ clients send to the "VIP" port, which is 2 below the broker's port.
 VIP_DISTANCE, USUAL_PORT = 2, 10_911
 
 
 class Broker:
-    """One replica. `start` it, wait for `failure`, `stop` it; each once.
+    """One broker replica. Call `start`, optionally `wait_failed`, and then `stop`, each once.
 
-    Satisfies `remoting.server.Handler` and `RaftListener`.
+    Implements `remoting.server.Handler` and `RaftListener`.
     """
 
     def __init__(
@@ -88,19 +88,21 @@ class Broker:
         engine_class: type[Engine] = Engine,
         transport_class: type[TcpTransport] = TcpTransport,
     ) -> None:
-        """Prepares a broker; nothing is opened yet.
+        """Create a broker without opening files or ports.
+
+        The keyword arguments let tests and the simulation replace the defaults.
 
         Args:
-            config: Checked settings.
-            clock: The machine's if None.
-            fs: What the CommitLog writes through; the operating system's if None.
-            random: For election timeouts; seeded by the operating system if None.
-            maintenance: Where long work is done; a thread of its own if None.
-            sync_worker: Makes the CommitLog durable; a thread if None.
-            boot_id: Replaces `page_cache_id`; when it changes, unsynced state is rebuilt.
-            unique_keys: Ids for messages that come without one.
-            engine_class: For the fault-injection harness, which plants faults in subclasses.
-            transport_class: Carries Raft's messages; tests cut links in a subclass.
+            config: The validated configuration.
+            clock: Defaults to the system clock.
+            fs: The file system of the CommitLog. Defaults to the operating system's.
+            random: Randomness for election timeouts. Seeded by the operating system by default.
+            maintenance: Runs long blocking work. Defaults to a dedicated thread.
+            sync_worker: Syncs the CommitLog. Defaults to a dedicated thread.
+            boot_id: Replaces `page_cache_id`. If its value changes, unsynced state is rebuilt.
+            unique_keys: Generates IDs for messages that have none.
+            engine_class: The fault-injection harness passes subclasses with planted faults.
+            transport_class: The Raft transport. Tests pass a subclass that can cut links.
         """
         self.config = config
         self._clock = clock or SystemClock()
@@ -126,7 +128,6 @@ class Broker:
             connections_max=limits.connections_max,
             idle_timeout_s=timing.idle_timeout_s,
         )
-        # What connections to all ports for clients go through first.
         self._watchers = watchers_of(config)
         self.entrance = Entrance(
             config.tls,
@@ -143,28 +144,28 @@ class Broker:
 
     @property
     def grpc_port(self) -> int:
-        """The port bound for gRPC clients; 0 without one."""
+        """The port bound for gRPC clients, or 0 if gRPC is disabled."""
         return 0 if self._grpc is None else self._grpc.port
 
     @property
     def metrics_port(self) -> int:
-        """The port bound for metrics; 0 without one."""
+        """The port bound for metrics, or 0 if metrics are disabled."""
         self._require()
         return self._metrics.port
 
     @property
     def address(self) -> str:
-        """Where clients reach this replica."""
+        """The `host:port` advertised to clients."""
         return self._require().context.address
 
     @property
     def raft(self) -> RaftNode:
-        """This replica's part in the group."""
+        """This replica's Raft node."""
         return self._require().raft
 
     @property
     def store(self) -> StateStore:
-        """The state as applied here."""
+        """The replicated state as applied on this replica."""
         return self._require().store
 
     @property
@@ -174,37 +175,37 @@ class Broker:
 
     @property
     def counters(self) -> Counters:
-        """What is counted beside the traffic."""
+        """Event counters other than traffic statistics."""
         return self._require().context.counters
 
     @property
     def failure(self) -> BaseException | None:
-        """Why this replica must not go on; None while all is well."""
+        """The fatal error that requires this replica to stop, or None."""
         return self._failure
 
     async def wait_failed(self) -> BaseException:
-        """Waits until the replica must not go on, and says why."""
+        """Wait for a fatal error and return it."""
         await self._failed.wait()
         return self._failure or DiskFailureError("unknown failure")
 
-    # --- life -------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Opens log and state, listens for clients and joins the Raft group.
+        """Open the log and state, listen for clients and join the Raft group.
+
+        On failure, everything opened so far is closed.
 
         Raises:
             ConfigError: An address cannot be bound or resolved.
-            DataDirectoryLockedError: Another process uses the directory.
-            CorruptRecordError: The log is damaged; nothing was changed.
-            StoreError: The directory cannot be used.
-
-        On an exception everything that was opened is closed again.
+            DataDirectoryLockedError: Another process is using the data directory.
+            CorruptRecordError: The log is corrupt. Nothing was modified.
+            StoreError: The data directory cannot be used.
         """
         config = self.config
         stores: Stores | None = None
         try:
             stores = self._open_stores()
-            # Bound before Raft begins: a replica whose clients cannot reach it must not lead.
+            # Bind before starting Raft: a replica that clients cannot reach must not lead.
             await self._server.start(config.listen_host, config.port)
             has_users = config.access.credentials is not None
             is_watched_by_all = config.metrics_port is not None and self._watchers is EVERYBODY
@@ -252,18 +253,18 @@ class Broker:
             try:
                 await self._server.listen(self.config.listen_host, port)
             except ConfigError as error:
-                logger.info("not listening for old Java clients (their port - 2): reason=%s", error)
+                logger.info("not listening on the VIP port for old Java clients: reason=%s", error)
 
     async def stop(self) -> None:
-        """Stops in the order in which nothing is lost: clients, Raft, log, state.
+        """Transfer leadership, then stop the client servers, Raft, the log and the state.
 
-        After a failure nothing is marked as clean.
+        After a fatal error, the state is not marked as cleanly closed.
         """
         parts = self._parts
         if parts is None:
             return
         if self._failure is None:
-            # Clients are served meanwhile; what needs a leader is forwarded to the new one.
+            # Clients are still served; leader-only requests are forwarded to the new leader.
             if self._grpc is not None:
                 self._grpc.leave()
             await hand_over(parts.raft)
@@ -271,7 +272,7 @@ class Broker:
         await self._end(parts, is_orderly=self._failure is None)
 
     async def crash(self) -> None:
-        """Ends as a killed process does: nobody is told, nothing is marked as clean. For tests."""
+        """Stop like a killed process, without notifying peers or a clean close. For tests."""
         if self._parts is not None:
             self._parts.raft.crash()
             await self._end(self._parts, is_orderly=False)
@@ -289,14 +290,14 @@ class Broker:
         await self._metrics.stop()
         await parts.client.close()
         await parts.installer.close()
-        # A copy that is being made reads the state.
+        # A snapshot in progress reads the state, so wait for it before closing the stores.
         self._maintenance.close()
         parts.stores.close(clean=is_orderly)
         self._parts = None
         logger.info("broker stopped: replica=%s", self.config.replica_id)
 
     async def _stop_listening(self, drain_s: float) -> None:
-        """Ends what clients connect to."""
+        """Stop the remoting and gRPC servers."""
         ends = [self._server.stop(drain_s)]
         if self._grpc is not None:
             ends.append(self._grpc.stop(drain_s))
@@ -305,14 +306,14 @@ class Broker:
     # --- remoting.server.Handler --------------------------------------------------------------
 
     def handle(self, connection: Connection, command: Command) -> None:
-        """Takes a client's request."""
+        """Dispatch a client request."""
         if self._dispatcher is None:
             connection.reply_error(command, BrokerNotReadyError("the broker is starting"))
         else:
             self._dispatcher.handle(connection, command)
 
     def connection_lost(self, connection: Connection) -> None:
-        """Forgets what belonged to a connection."""
+        """Drop the long polls and group memberships of a closed connection."""
         parts = self._parts
         if parts is not None:
             parts.pulls.connection_lost(connection)
@@ -322,7 +323,7 @@ class Broker:
     # --- RaftListener -------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Creates the system topics that are missing and tells members whom to ask."""
+        """Create missing system topics and notify the members of all consumer groups."""
         parts = self._parts
         if parts is None:
             return
@@ -332,16 +333,16 @@ class Broker:
         parts.clients.notify_all()
 
     def on_stopped_serving(self) -> None:
-        """Does nothing: each part listens for itself."""
+        """Do nothing: each service is a listener itself."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------
 
     def _require(self) -> Services:
         if self._parts is None:
-            raise BrokerNotReadyError("the broker does not run")
+            raise BrokerNotReadyError("the broker is not running")
         return self._parts
 
     def _on_fatal(self, error: BaseException) -> None:
@@ -465,7 +466,7 @@ class Broker:
         return services
 
     def _metrics_server(self, context: BrokerContext, client: RemotingClient) -> MetricsServer:
-        from broker.monitoring.metrics import BrokerMetrics  # Prometheus' library takes 3 MB
+        from broker.monitoring.metrics import BrokerMetrics  # the import takes 3 MB of memory
 
         metrics = BrokerMetrics(context)
         return MetricsServer(
@@ -476,9 +477,9 @@ class Broker:
         )
 
     def _on_replaced(self) -> None:
-        """Takes note that a snapshot has taken the place of the whole state.
+        """Refresh the services after a snapshot has replaced the whole state.
 
-        What must only be forgotten, its owner forgets by itself (`RowReader.on_replaced`).
+        Caches that only need invalidating subscribe to `RowReader.on_replaced` themselves.
         """
         parts = self._parts
         if parts is not None:
@@ -520,7 +521,7 @@ class Broker:
             raise ConfigError("raft_address", address, f"cannot listen: {error}") from error
 
     def _on_applied(self, effects: AppliedEffects) -> None:
-        """Takes note of what an apply has changed. Called by the state machine, on the loop."""
+        """Notify the services of applied changes. Called on the event loop."""
         parts = self._parts
         if parts is None:
             return
@@ -528,7 +529,7 @@ class Broker:
             parts.pulls.queues_grew(effects.queues)
             parts.pops.queues_grew(effects.queues)
         if effects.checkpoint is not None:
-            # Not from within an apply.
+            # Deferred, because proposing is not allowed during an apply.
             asyncio.get_running_loop().call_soon(self._log_digest, *effects.checkpoint)
         if effects.timers_due_ms is not None:
             parts.timers.parked(effects.timers_due_ms)
@@ -549,16 +550,16 @@ class Broker:
         if parts.context.guard is not None:
             parts.context.guard.users_changed()
             parts.registrar.users_changed()
-            # What waits was let in by what held before.
+            # Waiting long polls were authorized under the old rules, so end them.
             parts.pulls.release()
             parts.pops.release()
 
     def _log_digest(self, index: int, digest: bytes) -> None:
-        """On the leader: lets every replica compare its state after that entry with this one's."""
+        """On the leader, propose the digest at `index` for all replicas to compare."""
         parts = self._parts
         if parts is None or not parts.raft.is_serving:
             return
-        with contextlib.suppress(DLedgerError):  # the next one will do
+        with contextlib.suppress(DLedgerError):  # the next checkpoint makes up for it
             parts.raft.propose(encode_digest(index, digest), lambda _result, _error: None)
 
     def _on_client_connection_lost(self, connection: ClientConnection) -> None:

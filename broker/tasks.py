@@ -1,4 +1,4 @@
-"""Keeps the background tasks of a broker: each has a name, an owner and an end."""
+"""Supervision of a broker's background tasks."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ logger = logging.getLogger(__name__)
 
 
 class Tasks:
-    """Tasks that live at most as long as the broker.
+    """A set of named tasks that are cancelled when the broker stops.
 
-    A task that fails ends the process: expected errors are handled inside the tasks, so what comes
-    out of one is a bug, and a broker without, say, its registration loop looks alive but is not.
+    A failed task stops the process. Tasks handle expected errors themselves, so an escaping
+    exception is a bug. A broker that had lost its registration loop, for example, would only appear
+    healthy.
     """
 
     def __init__(self, on_fatal: Callable[[BaseException], None]) -> None:
@@ -22,14 +23,14 @@ class Tasks:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Starts a task on the running loop."""
+        """Start a task on the running event loop."""
         task = asyncio.get_running_loop().create_task(coroutine, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._done)
         return task
 
     async def close(self) -> None:
-        """Cancels all tasks and waits for their end."""
+        """Cancel all tasks and wait for them to finish."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

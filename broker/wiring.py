@@ -114,22 +114,22 @@ class Services:
 
     @property
     def store(self) -> StateStore:
-        """The state as applied here."""
+        """The replicated state as applied on this replica."""
         return self.stores.store
 
 
 class BrokerNotReadyError(RequestError):
-    """The replica does not run (yet). Nothing was done."""
+    """The replica is not running. The request had no effect."""
 
     retryable = True
     response_code = ResponseCode.SERVICE_NOT_AVAILABLE
 
 
 def pack_store_host(host: str, port: int) -> bytes:
-    """Returns the address in message ids: IPv4 if there is one, for some clients read nothing else.
+    """Return the packed address for message IDs, preferring IPv4, which some clients require.
 
     Raises:
-        ConfigError: The host has no address.
+        ConfigError: The host cannot be resolved.
     """
     try:
         found = NAMES.find_blocking(host)
@@ -153,17 +153,10 @@ def make_context(
     port: int,
     disk_free_bytes: int,
 ) -> BrokerContext:
-    """Returns what every part of a broker knows.
+    """Build the context that all handlers and services share.
 
-    Args:
-        config: Checked settings.
-        clock: The broker's.
-        stores: Log and state, open.
-        raft: The node over them.
-        tasks: The broker's background work.
-        on_fatal: Ends the broker.
-        port: Bound for clients.
-        disk_free_bytes: Room on the data's disk now.
+    `port` is the bound client port, and `disk_free_bytes` the current free space of the data
+    directory.
     """
     limits, timing = config.limits, config.timing
     host, port = config.advertised_address(port)
@@ -181,7 +174,7 @@ def make_context(
         lanes=config.idempotence,
     )
     group_clock = GroupClock(stores.store, clock, partial(newest_stamp, stores.log))
-    raft.add_listener(group_clock)  # before those who read it
+    raft.add_listener(group_clock)  # first, because other listeners read the clock
     message_ids = MessageIds(stores.store, MessageReader(stores.store, stores.log))
     context: BrokerContext = BrokerContext(
         config=config,
@@ -355,10 +348,10 @@ EXPIRY_SWEEP_S = 10.0
 
 
 async def watch_disk(context: BrokerContext, fs: FileSystem) -> None:
-    """Lets the gate know how much space is free.
+    """Report the free disk space to the write gate periodically.
 
     Raises:
-        DiskFailureError: The directory cannot be looked at.
+        DiskFailureError: The free space of the data directory cannot be read.
     """
     directory = context.config.data_directory
     while True:
@@ -371,14 +364,14 @@ async def watch_disk(context: BrokerContext, fs: FileSystem) -> None:
 
 
 async def expire_clients(clients: ClientProcessor) -> None:
-    """Takes out clients that have been silent for too long."""
+    """Periodically remove clients whose heartbeats have expired."""
     while True:
         await asyncio.sleep(EXPIRY_SWEEP_S)
         clients.expire()
 
 
 async def sample_statistics(context: BrokerContext) -> None:
-    """Has the statistics take note of the totals."""
+    """Periodically sample the traffic totals."""
     while True:
         await asyncio.sleep(SAMPLE_S)
         context.statistics.sample(context.clock.monotonic(), context.clock.wall_ms())

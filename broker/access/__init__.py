@@ -1,5 +1,5 @@
-"""Who may do what: users, their rules, and the check of each request.
+"""Authentication and authorization of requests.
 
-`needs` says which rights a request takes, `dledger/access/policies.py` what a user's rules allow.
-`guard` asks both; super users may do everything.
+`permissions` declares the permissions that a request requires, and `dledger/access/policies.py`
+evaluates a user's rules. `authorizer` combines the two. Super users have every permission.
 """

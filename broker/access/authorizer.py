@@ -1,14 +1,13 @@
-"""Lets requests pass whose sender is known and allowed to ask them.
+"""The authorizer, which authenticates each request and checks its permissions.
 
-A sender is known by the signature in a request, as RocketMQ's clients make it, or because it has
-logged in on its connection (AUTHENTICATE). Both are looked up anew with each request, so that a
-user who was locked out is out at once, also on open connections, and a secret that was replaced
-ends with its grace.
+A request is authenticated by its signature, as RocketMQ's clients send it, or by an earlier
+AUTHENTICATE on its connection. Both are validated again for every request. A disabled user is
+therefore locked out immediately, even on open connections, and a replaced secret stops working when
+its grace period ends.
 
-What a request needs stands beside its handler (`broker.access.permissions`). A handler that touches
-what
-the request does not name checks that itself, for the same sender: `require`. A replica that hands a
-request on says for whom, and the leader checks it again.
+Each handler declares its required permissions (`broker.access.permissions`). If a handler accesses
+a resource that the request does not name, it calls `require` itself. A forwarded request names its
+original principal, and the leader checks it again.
 """
 
 from __future__ import annotations
@@ -60,20 +59,20 @@ _SERVERS_ONLY: Final = "only the cluster's own servers ask this"
 
 
 class UnknownUserError(PermissionDeniedError):
-    """The request does not show whose it is."""
+    """The request could not be authenticated."""
 
 
 @dataclass(eq=False, slots=True)
 class Person:
-    """A user as this replica knows him.
+    """A user's cached secrets, rules and authorization decisions.
 
     Attributes:
-        name: His name.
-        secrets: Those that count, with their ends in ms (0: never).
-        is_super: Whether he may do everything.
-        rules: What he may do otherwise.
-        is_known: False once he was changed: whoever holds this record has to look him up again.
-        decided: What was asked before, a need or a topic to send to, and the answer.
+        name: The user's name.
+        secrets: The secrets, each with its expiry time in ms (0: never).
+        is_super: Whether the user has every permission.
+        rules: The rules that apply if the user is not a super user.
+        is_current: False once the user has changed. The user must then be looked up again.
+        decisions: Cached results, by permission or target topic, and source address.
     """
 
     name: str
@@ -84,7 +83,7 @@ class Person:
     decided: dict[tuple[Need | str, str], bool] = field(default_factory=dict)
 
     def may(self, need: Need, source: str) -> bool:
-        """Whether he may do that from there."""
+        """Return whether the user has a permission from a source address."""
         if self.is_super:
             return True
         answer = self.decided.get((need, source))
@@ -93,7 +92,7 @@ class Person:
         return answer
 
     def may_send(self, topic: str, source: str) -> bool:
-        """Whether he may send to a topic from there."""
+        """Return whether the user may send to a topic from a source address."""
         if self.is_super:
             return True
         answer = self.decided.get((topic, source))
@@ -110,9 +109,9 @@ class Person:
 
 
 class Asker(NamedTuple):
-    """Who has sent a request, and from where; `person` None: nobody, where that is only reported.
+    """The user and source address of a request, stored with the `Command`.
 
-    It stays with the request (`Command.asker`) for as long as that is answered.
+    `user` is None for an unauthenticated request in report-only mode.
     """
 
     person: Person | None
@@ -120,12 +119,12 @@ class Asker(NamedTuple):
 
     @property
     def name(self) -> str:
-        """His name, empty for nobody."""
+        """The user's name, or empty if the request is unauthenticated."""
         return "" if self.person is None else self.person.name
 
 
 class _Login(NamedTuple):
-    """As whom a connection has logged in, and until when that secret counts (0: for good)."""
+    """A connection's user, the secret that it used, and that secret's expiry (0: never)."""
 
     person: Person
     secret: str
@@ -133,24 +132,24 @@ class _Login(NamedTuple):
 
 
 class Guard:
-    """Knows the users, and decides about each request."""
+    """Authenticator and authorizer of requests, with a cache of the replicated users."""
 
     def __init__(
         self, credentials: Credentials, rows: RowReader, clock: Clock, *, report_only: bool = False
     ) -> None:
-        """Reads the users.
+        """Load the users.
 
         Args:
-            credentials: The cluster's own user, who may do everything.
-            rows: Where the others are stored.
-            clock: Tells when a secret that was replaced ends to count.
-            report_only: Whether refusals are only written to the audit log.
+            credentials: The cluster's own user, which has every permission.
+            rows: The state that holds the other users.
+            clock: Used to expire replaced secrets.
+            report_only: Whether to write denials to the audit log without enforcing them.
 
         Raises:
-            ConfigError: The users' secrets were sealed by another key.
+            ConfigError: The users' secrets were encrypted with a different key.
         """
         from dledger.access import (
-            secret_encryption,  # its library is large: not for clusters without users
+            secret_encryption,  # a large import that clusters without users avoid
         )
 
         self._own = Person(credentials.access_key, ((credentials.secret_key, 0),), is_super=True)
@@ -165,7 +164,7 @@ class Guard:
         self.users_changed()
 
     def users_changed(self) -> None:
-        """Takes note of what was stored."""
+        """Reload the users and rules, and invalidate the records of changed users."""
         rules = read_rules(self._rows)
         stored = {
             name: (user, rules.get(name, ())) for name, user in read_users(self._rows).items()
@@ -187,24 +186,27 @@ class Guard:
         self._people, self._stored = people, stored
 
     def is_own(self, name: str) -> bool:
-        """Whether a name is that of the cluster's own user."""
+        """Return whether a name is that of the cluster's own user."""
         return name == self._own.name
 
     def seal(self, name: str, secret: str) -> bytes:
-        """Returns a user's secret as it may be stored."""
+        """Encrypt a user's secret for storage."""
         return self._seal(name, secret)
 
     def is_sealed(self, name: str, secret: str, sealed: bytes) -> bool:
-        """Whether a user's secret is the one that is stored."""
+        """Return whether `sealed` is the encrypted form of a user's `secret`."""
         return self._unseal(name, sealed) == secret
 
-    # --- who ----------------------------------------------------------------------------------
+    # --- authentication -----------------------------------------------------------------------
 
     def log_in(self, connection: Connection, command: Command) -> dict[str, object]:
-        """AUTHENTICATE: makes up a number, or takes the answer to it; returns the answer's fields.
+        """Handle AUTHENTICATE: issue a nonce, or verify its signature.
+
+        Returns:
+            The fields of the response.
 
         Raises:
-            UnknownUserError: There is no such user, or the answer is wrong.
+            UnknownUserError: The user does not exist, or the signature is wrong.
         """
         context, fields = connection.context, command.ext
         name = fields.get(ACCESS_KEY, "")
@@ -224,10 +226,10 @@ class Guard:
         return {}
 
     def recognise_date(self, connection: Connection, name: str, date: str, signature: str) -> None:
-        """Takes the signature of a gRPC call; the connection is then that user's.
+        """Verify the signature of a gRPC call, and log the connection in as its user.
 
         Raises:
-            UnknownUserError: There is no such user, or the signature is wrong.
+            UnknownUserError: The user does not exist, or the signature is wrong.
         """
         login = self._login(name, lambda secret: is_signed_date(secret, date, signature))
         if login is None:
@@ -237,26 +239,26 @@ class Guard:
             connection.context[_LOGIN] = login
 
     def forget(self, connection: Connection) -> None:
-        """Takes note that a call came without a signature."""
+        """Log a connection out, after a call without a valid signature."""
         connection.context.pop(_LOGIN, None)
 
     def is_logged_in(self, connection: Connection) -> bool:
-        """Whether a connection is a user's still."""
+        """Return whether a connection's login is still valid."""
         return self._holder(connection) is not None
 
     def is_server(self, connection: Connection) -> bool:
-        """Whether one of the cluster's own servers is on the other side."""
+        """Return whether the peer is logged in as the cluster's own user."""
         return self._holder(connection) is self._own
 
     def may_send(self, connection: Connection, frame: Frame, topic: str) -> bool:
-        """Whether an ordinary send may pass; if not, `check` says why, or finds that it may."""
+        """Return whether a send is authorized on the fast path. If not, `check` decides."""
         person = self._holder(connection)
         if person is None:
             person = self._signer(*signed_fields(frame), frame.body)
         return person is not None and person.may_send(topic, connection.peer_host)
 
     def _login(self, name: str, fits: Callable[[str], bool]) -> _Login | None:
-        """Returns the login by whichever secret of a user fits, None without one."""
+        """Return a login for the first of a user's valid secrets that `fits`, or None."""
         person = self._people.get(name)
         for secret, until_ms in () if person is None else self._secrets(person):
             if person is not None and fits(secret):
@@ -264,7 +266,7 @@ class Guard:
         return None
 
     def _holder(self, connection: Connection) -> Person | None:
-        """Returns whose a connection is: he may have other rules by now, but not another secret."""
+        """Return the current record of a connection's user, or None if its login is invalid."""
         login = connection.context.get(_LOGIN)
         if not isinstance(login, _Login):
             return None
@@ -282,7 +284,7 @@ class Guard:
         return [held for held in person.secrets if not held[1] or now_ms < held[1]]
 
     def _asker(self, connection: Connection, command: Command) -> Asker:
-        """Returns who asks; behind another replica, on whose behalf it does."""
+        """Return a request's principal. For a forwarded request, that is the original sender."""
         person, source = self._holder(connection), connection.peer_host
         if person is None:
             person = self._signed_by(connection, command)
@@ -312,22 +314,22 @@ class Guard:
     def _signer(
         self, fields: Mapping[str, str], version: int, body: bytes | memoryview
     ) -> Person | None:
-        """Returns who has signed a request."""
+        """Return the user who signed a request, or None if the signature is invalid."""
         login = self._login(
             fields.get(ACCESS_KEY, ""),
             lambda secret: is_signed(secret, fields, body, version=version),
         )
         return None if login is None else login.person
 
-    # --- what ---------------------------------------------------------------------------------
+    # --- authorization ------------------------------------------------------------------------
 
     def check(self, connection: Connection, command: Command, touches: Sequence[Touch]) -> None:
-        """Returns if a request may pass, and notes with it whose it is.
+        """Authenticate and authorize a request, and store its principal in the command.
 
         Raises:
-            UnknownUserError: It does not show whose it is.
-            PermissionDeniedError: Its sender may not do that.
-            RequestError: It does not say what it wants.
+            UnknownUserError: The request cannot be authenticated.
+            PermissionDeniedError: The principal lacks a required permission.
+            RequestError: The request is malformed.
         """
         command.asker = asker = self._asker(connection, command)
         operation = _operation(command)
@@ -340,35 +342,35 @@ class Guard:
         needs = needs_of(touches, command)
         self._decide(asker, what, needs)
         is_handed_on = EXT_FORWARDED in command.ext and self.is_server(connection)
-        if changes and not is_handed_on:  # then it was written down where it came in
+        if changes and not is_handed_on:  # the replica that forwarded it has audited it
             self.audit.allowed(asker.name, asker.source, what, needs, operation)
 
     def require(self, command: Command, *needs: Need) -> None:
-        """Returns if whoever sent a request may also do what its handler found it to touch.
+        """Check further permissions that a handler determined from a request's contents.
 
         Raises:
-            PermissionDeniedError: He may not.
+            PermissionDeniedError: The principal lacks one of the permissions.
         """
         asker, what = _checked(command), name_of(command.code)
         self._decide(asker, what, needs, names=command.ext.values())
 
     def may(self, command: Command, need: Need) -> bool:
-        """Whether whoever sent a request may see something; if not, it is left out unsaid."""
+        """Return whether a request's principal has a permission, without auditing a denial."""
         asker = _checked(command)
         return self._report_only or (
             asker.person is not None and asker.person.may(need, asker.source)
         )
 
     def require_held(self, command: Command, granted: Iterable[Rule], *, is_super: bool) -> None:
-        """Returns if whoever sent a request has himself what it gives somebody else.
+        """Check that a request's principal has every permission that it grants to a user.
 
         Args:
             command: The request.
-            granted: What the other one gets.
-            is_super: Whether that is everything.
+            granted: The rules being granted.
+            is_super: Whether super user status is being granted.
 
         Raises:
-            PermissionDeniedError: It is more than he has.
+            PermissionDeniedError: The principal lacks a permission that it grants.
         """
         person = _checked(command).person
         if person is None or person.is_super:
@@ -378,16 +380,16 @@ class Guard:
             if not covers(person.rules, rule):
                 missing = missing or str(rule)
         if missing:
-            why = f"nobody gives more than he has, and this gives {missing}"
+            why = f"users can grant only permissions that they have, and this gives {missing}"
             what = name_of(command.code)
             self._refuse(person.name, _checked(command).source, what, why, denied=True)
 
     def check_needs(self, connection: Connection, what: str, needs: Iterable[Need]) -> None:
-        """Returns if the user of a connection may do something that is no request.
+        """Check the permissions of a connection's user for an operation that has no `Command`.
 
         Raises:
-            UnknownUserError: It is nobody's.
-            PermissionDeniedError: He may not.
+            UnknownUserError: The connection is not logged in.
+            PermissionDeniedError: The user lacks one of the permissions.
         """
         person = self._holder(connection)
         if person is None:
@@ -397,11 +399,11 @@ class Guard:
     # --- members ------------------------------------------------------------------------------
 
     def joined(self, connection: Connection, command: Command) -> None:
-        """Notes whose the clients on a connection are: the broker may ask them something later."""
+        """Record the principal of a connection's clients, to authorize later requests to them."""
         connection.context[_MEMBER] = _checked(command)
 
     def may_end(self, connection: Connection, topic: str, opener: str) -> bool:
-        """Whether a connected producer may be asked about a transaction that `opener` opened."""
+        """Return whether a producer may receive checks for a transaction that `opener` opened."""
         person, source = self._member(connection)
         if self._report_only or person is None:
             return self._report_only
@@ -410,9 +412,10 @@ class Guard:
     def check_reply(
         self, name: str, source: str, connection: Connection, topics: Iterable[str]
     ) -> None:
-        """Returns if a user may answer a request of a connected client.
+        """Check that a user may send a reply message to a connected client.
 
-        He may if he can have got it: he reads a topic to which the client's user may send.
+        A reply is allowed if the user could have received the client's request: the user may read
+        one of `topics` to which the client's user may send.
 
         Raises:
             PermissionDeniedError: There is no such topic.
@@ -430,7 +433,7 @@ class Guard:
             )
         )
         if not is_possible:
-            why = "it needs Sub on a topic to which the client may send that is answered"
+            why = "it needs Sub on a topic to which the requesting client may send"
             self._refuse(name, source, "SEND_REPLY_MESSAGE", why, denied=True)
 
     def _member(self, connection: Connection) -> tuple[Person | None, str]:
@@ -439,7 +442,7 @@ class Guard:
             return self._people.get(held.name), held.source
         return self._holder(connection), connection.peer_host
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _decide(
         self,
@@ -448,9 +451,9 @@ class Guard:
         needs: Iterable[Need],
         names: Collection[str] | None = None,
     ) -> None:
-        """Returns if somebody may do something; the refusal tells no names but those given."""
+        """Check permissions. If `names` is given, the error reveals no other resource names."""
         if asker.person is None:
-            return  # that nobody is known has been reported
+            return  # report-only mode: the failed authentication is already audited
         for need in needs:
             if not asker.person.may(need, asker.source):
                 is_named = need.kind in (Kind.TOPIC, Kind.GROUP)
@@ -470,7 +473,7 @@ class Guard:
         text: str = "",
         denied: bool = False,
     ) -> None:
-        """Raises the refusal, or only writes it down where that is all that is wanted."""
+        """Write a denial to the audit log, and raise it unless in report-only mode."""
         self.audit.refused(name, source, what, why, passes=self._report_only)
         if self._report_only:
             return
@@ -479,13 +482,13 @@ class Guard:
 
 
 def _rare_field(command: Command, name: str) -> str | None:
-    """Returns an extension field, without decoding the fields if it is absent."""
+    """Return an extension field, without decoding the fields if it is absent."""
     raw = command.raw_ext
     return command.ext.get(name) if raw is None or name.encode() in bytes(raw) else None
 
 
 def _operation(command: Command) -> dict[str, str]:
-    """Returns the audit fields of an operation on messages or offsets; empty for other requests.
+    """Return the audit fields of an operation on messages or offsets; empty for other requests.
 
     The client chooses the operation's name. The target of a reset is taken from the request itself.
     """
@@ -515,13 +518,13 @@ def _checked(command: Command) -> Asker:
 
 
 def asker_of(command: Command) -> tuple[str, str]:
-    """Returns the user whose request this is, and from where; both empty where nobody is asked."""
+    """Return a request's user name and source address; both empty without access control."""
     asker = command.asker
     return (asker.name, asker.source) if isinstance(asker, Asker) else ("", "")
 
 
 def on_behalf_of(command: Command) -> dict[str, object]:
-    """Returns the fields that name the user of a forwarded request.
+    """Return the fields that name the principal of a forwarded request.
 
     An anonymous request gets an empty name. Without one it would count as the forwarding server's.
     """
@@ -532,10 +535,10 @@ def on_behalf_of(command: Command) -> dict[str, object]:
 
 
 def guard_of(config: AccessSection, rows: RowReader, clock: Clock) -> Guard | None:
-    """Returns the guard of a cluster whose own credentials lie in a file; None without one.
+    """Create the authorizer, or return None if no credentials file is configured.
 
     Raises:
-        ConfigError: The file cannot be used.
+        ConfigError: The credentials file cannot be used.
     """
     path = config.credentials
     if path is None:

@@ -1,14 +1,13 @@
-"""What a request touches, and the right that takes: declared beside its handler. Pure.
+"""Declarations of the permissions that requests require. No I/O.
 
-    @answers(Code.PULL_MESSAGE, at=Place.HERE, needs=[on_group(SUB), on_topic(SUB)])
+Each handler lists its requirements:
 
-From these declarations come the check of each request, the table in docs/security.md and the test
-that walks through all of them (tests/integration/access/test_team_isolation.py). What a request
-touches
-without naming it, such as the message at an offset, its handler looks up and checks itself; the
-declaration says so with `checks`. Where a name is missing, only a rule for all names allows it.
+    @handles(Code.PULL_MESSAGE, at=HandledBy.HERE, needs=[on_group(SUB), on_topic(SUB)])
 
-What requests touch that name it in their bodies. Pure.
+The declarations drive the check of each request, the table in docs/security.md and
+tests/integration/access/test_team_isolation.py. If a request accesses a resource without naming it,
+such as the message at an offset, the handler checks the permission itself and declares that with
+`checks`. If a request omits a name, only a rule that covers all names allows it.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ UPDATE: Final = (Action.UPDATE,)
 DELETE: Final = (Action.DELETE,)
 Actions = tuple[Action, ...]
 SEE_ALL: Final = Need(Kind.CLUSTER, "*", GET)
-# Tools read under these names, whoever uses them; nobody's messages are shared out by them.
+# Consumer groups that tools share between all users. No messages are load-balanced by them.
 _TOOLS: Final = frozenset({"TOOLS_CONSUMER", REPLAY_GROUP})
 _READING: Final = frozenset(
     {
@@ -58,18 +57,18 @@ _READING: Final = frozenset(
         Code.UPDATE_CONSUMER_OFFSET,
     }
 )
-# The newer codes shorten the names of their fields.
+# The newer send requests abbreviate the topic field to "b".
 _TOPIC_OF_SENDS: Final[dict[int, str]] = {Code.SEND_MESSAGE: "topic"}
 
 
 class Touch(NamedTuple):
-    """One thing that a request touches.
+    """One permission requirement of a request.
 
     Attributes:
-        needs: Returns what its sender must be allowed.
-        text: The same for people.
-        changes: Whether this is administration, which the audit log tells of.
-        servers_only: Whether only the cluster's own servers may ask.
+        needs: Returns the permissions that a given request requires.
+        text: A description for the documentation.
+        changes: Whether the request is an administrative change, which is audited.
+        servers_only: Whether only the cluster's own servers may send the request.
     """
 
     needs: Callable[[Command], Iterable[Need]]
@@ -83,7 +82,7 @@ def _nothing(_command: Command) -> Iterable[Need]:
 
 
 def on_topic(actions: Actions, field: str = "topic") -> Touch:
-    """The topic that a field names."""
+    """Require one of `actions` on the topic named in a header field."""
     return Touch(
         lambda command: [of_topic(command.ext.get(field, ""), actions)],
         f"{_names(actions)} on the topic",
@@ -92,7 +91,7 @@ def on_topic(actions: Actions, field: str = "topic") -> Touch:
 
 
 def published() -> Touch:
-    """The topic that a message is sent to; everybody may send traces of his messages."""
+    """Require Pub on the target topic of a send. Any user may send to the trace topic."""
 
     def needs(command: Command) -> Iterable[Need]:
         return needs_to_send(command.ext.get(_TOPIC_OF_SENDS.get(command.code, "b"), ""))
@@ -101,10 +100,10 @@ def published() -> Touch:
 
 
 def on_group(actions: Actions, field: str = "consumerGroup", *, is_optional: bool = False) -> Touch:
-    """The consumer group that a field names; an optional one may be missing.
+    """Require one of `actions` on the consumer group named in a header field.
 
-    Every client may ask who leads, by a group in which nobody consumes. Who reads a topic with a
-    tool needs no right to the tool's group.
+    With `is_optional`, a request that names no group requires nothing. The probe group, which
+    clients use to find the leader, is exempt. So are reads under the tools' groups.
     """
 
     def needs(command: Command) -> Iterable[Need]:
@@ -120,7 +119,7 @@ def on_group(actions: Actions, field: str = "consumerGroup", *, is_optional: boo
 
 
 def on_group_or_cluster(field: str) -> Touch:
-    """The consumer group that a field names, or all of them if none is."""
+    """Require visibility of the named consumer group, or of the cluster if none is named."""
 
     def needs(command: Command) -> Iterable[Need]:
         name = command.ext.get(field, "")
@@ -130,13 +129,13 @@ def on_group_or_cluster(field: str) -> Touch:
 
 
 def on_cluster(actions: Actions) -> Touch:
-    """The cluster as a whole."""
+    """Require one of `actions` on the cluster."""
     need = [Need(Kind.CLUSTER, "*", actions)]
     return Touch(lambda _command: need, f"{_names(actions)} on the cluster", _change(actions))
 
 
 def on_user(actions: Actions, field: str = "username") -> Touch:
-    """The user that a field names, as `ann` or `User:ann`."""
+    """Require one of `actions` on the user named in a header field, as `ann` or `User:ann`."""
     return Touch(
         lambda command: [of_user(command.ext.get(field, ""), actions)],
         f"{_names(actions)} on the user",
@@ -145,12 +144,12 @@ def on_user(actions: Actions, field: str = "username") -> Touch:
 
 
 def listed(needs: Callable[[bytes], Iterable[Need]], text: str, *, changes: bool = False) -> Touch:
-    """What the body names."""
+    """Require the permissions that `needs` derives from the request body."""
     return Touch(lambda command: needs(bytes(command.body)), text, changes)
 
 
 def checks(text: str, *, changes: bool = False) -> Touch:
-    """What only the handler can look up: it checks that itself."""
+    """Declare a requirement that the handler checks itself."""
     return Touch(_nothing, text, changes)
 
 
@@ -159,20 +158,20 @@ SERVERS: Final = Touch(_nothing, "a server of the cluster", servers_only=True)
 
 
 def needs_of(touches: Sequence[Touch], command: Command) -> list[Need]:
-    """Returns all that a request needs.
+    """Return all permissions that a request requires.
 
     Raises:
-        InvalidParameterError: Its fields cannot be read.
-        MalformedBodyError: Its body is not what its code says.
+        InvalidParameterError: The header fields cannot be decoded.
+        MalformedBodyError: The body does not match the request code.
     """
     return [need for touch in touches for need in touch.needs(command)]
 
 
 def of_topic(name: str, actions: Actions) -> Need:
-    """Returns what a topic's name needs.
+    """Return the permission for `actions` on a topic.
 
-    A group's own topics belong to the group. Those in which messages of all topics wait take the
-    right to all.
+    Retry and dead-letter topics require a permission on their consumer group. Topics that store
+    messages of other topics require a permission on all topics.
     """
     for prefix in (RETRY_PREFIX, DEAD_LETTER_PREFIX):
         if name.startswith(prefix):
@@ -181,28 +180,28 @@ def of_topic(name: str, actions: Actions) -> Need:
 
 
 def of_user(name: str, actions: Actions) -> Need:
-    """Returns what a user's name needs, with or without `User:` before it."""
+    """Return the permission for `actions` on a user, named with or without `User:`."""
     kind, colon, rest = name.strip().partition(":")
     is_subject = colon and kind.lower() == Kind.USER.lower()
     return _named(Kind.USER, rest if is_subject else name.strip(), actions)
 
 
 def needs_to_send(name: str) -> Sequence[Need]:
-    """Returns all that a send to a topic needs; each client sends traces of its own messages."""
+    """Return the permissions required to send to a topic. The trace topic requires none."""
     return () if name == TRACE_TOPIC else (of_topic(name, PUB),)
 
 
 def needs_to_end(name: str, opener: str, user: str) -> Sequence[Need]:
-    """Returns what a user needs to be asked about a transaction of a topic, and to end it.
+    """Return the permissions required to receive checks for a transaction and to end it.
 
-    Whose it is not, he is shown the message: so he must be one who may read it.
+    A check contains the message, so any user other than the opener also needs Sub on the topic.
     """
     needs = (of_topic(name, PUB), of_topic(name, SUB))
     return needs if opener and opener != user else needs[:1]
 
 
 def name_of(code: int) -> str:
-    """Returns a request code's name, for people."""
+    """Return the name of a request code, or its number if it is unknown."""
     try:
         return Code(code).name
     except ValueError:

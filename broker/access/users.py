@@ -1,4 +1,4 @@
-"""Users and their rules as they are stored.
+"""The stored form of users and their access rules.
 
 Rows in `access`: "u" + name -> msgpack `User`; "r" + name -> msgpack list of `Rule`.
 """
@@ -18,7 +18,7 @@ USER_PREFIX, RULES_PREFIX = b"u", b"r"
 
 
 class Secret(msgspec.Struct, frozen=True, array_like=True):
-    """A secret, sealed, and when it ends to count (0: never)."""
+    """An encrypted secret and its expiry time (0: never)."""
 
     sealed: bytes
     valid_until_ms: int = 0
@@ -28,9 +28,9 @@ class User(msgspec.Struct, frozen=True, array_like=True):
     """A user of the cluster.
 
     Attributes:
-        secrets: The newest first; the one before it counts for a while after a change.
-        is_super: Whether everything is allowed.
-        is_enabled: Whether anything is.
+        secrets: The secrets, newest first. Older ones stay valid for a grace period.
+        is_super: Whether the user has every permission.
+        is_enabled: Whether the user can authenticate.
     """
 
     secrets: tuple[Secret, ...]
@@ -44,23 +44,23 @@ _decode_rules = msgspec.msgpack.Decoder(tuple[Rule, ...]).decode
 
 
 def user_row(name: str, user: User | None) -> tuple[bytes, bytes]:
-    """Returns the row that puts a user, or with None removes it."""
+    """Return the row that stores a user, or that deletes it if `user` is None."""
     return USER_PREFIX + name.encode(), b"" if user is None else encode(user)
 
 
 def rules_row(name: str, rules: Iterable[Rule]) -> tuple[bytes, bytes]:
-    """Returns the row that puts a user's rules; without one it removes them."""
+    """Return the row that stores a user's rules, or that deletes them if `rules` is empty."""
     held = tuple(rules)
     return RULES_PREFIX + name.encode(), encode(held) if held else b""
 
 
 def read_users(rows: RowReader) -> dict[str, User]:
-    """Returns all users by name."""
+    """Return all users by name."""
     return {key[1:].decode(): _decode_user(value) for key, value in rows.scan(ACCESS, USER_PREFIX)}
 
 
 def read_rules(rows: RowReader) -> Mapping[str, tuple[Rule, ...]]:
-    """Returns the rules of all users by their names."""
+    """Return the rules of all users by user name."""
     return {
         key[1:].decode(): _decode_rules(value) for key, value in rows.scan(ACCESS, RULES_PREFIX)
     }

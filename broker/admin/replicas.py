@@ -1,4 +1,4 @@
-"""The replicas of this group, managed: 30001 to 30004."""
+"""Handlers for TRANSFER_LEADER, ADD_REPLICA, REMOVE_REPLICA and GET_REPLICAS."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ from dledger.remoting.server import Connection
 
 
 class ReplicaProcessor:
-    """Moves the leadership between replicas, and changes who they are."""
+    """Handlers for leadership transfers and membership changes. Leader only."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
     @answers(Code.TRANSFER_LEADER, at=Place.LEADER, needs=[on_cluster(UPDATE)])
     async def transfer_leader(self, connection: Connection, command: Command) -> None:
-        """30001: hands the leadership to a replica. Serving leader only."""
+        """Transfer leadership to another replica."""
         target = command.header(TransferLeaderHeader).replica_id or None
         leader = await self._context.raft.transfer_leadership(target)
         if leader == self._context.config.replica_id:
-            # One that was replaced believes that it leads.
+            # A deposed leader may still believe that it leads, so confirm with a majority.
             await self._context.raft.read_barrier()
         answer = TransferLeaderResponse(replica_id=leader or "")
         connection.reply(command, 0, to_ext(answer))
 
     @answers(Code.ADD_REPLICA, at=Place.LEADER, needs=[on_cluster(UPDATE)])
     async def add(self, connection: Connection, command: Command) -> None:
-        """30002: adds a replica, which becomes a voter when it has caught up. Leader only."""
+        """Add a replica as a learner. It becomes a voter when it has caught up."""
         header = command.header(AddReplicaHeader)
         for address in (header.address, header.raft_address):
             try:
@@ -54,14 +54,14 @@ class ReplicaProcessor:
 
     @answers(Code.REMOVE_REPLICA, at=Place.LEADER, needs=[on_cluster(UPDATE)])
     async def remove(self, connection: Connection, command: Command) -> None:
-        """30003: removes a replica for good. Leader only; one that leads hands over first."""
+        """Remove a replica permanently. A leader transfers leadership before its removal."""
         header = command.header(RemoveReplicaHeader)
         changed = await self._context.raft.changes.remove(header.replica_id)
         self._answer(connection, command, changed)
 
     @answers(Code.GET_REPLICAS, at=Place.LEADER, needs=[ANYBODY])
     async def configuration(self, connection: Connection, command: Command) -> None:
-        """30004: who belongs to the group for certain. Leader only, for it knows best."""
+        """Respond with the confirmed membership of the broker group."""
         found, is_settled = await self._context.raft.changes.outcome()
         answer = describe(found, is_settled=is_settled)
         connection.reply(command, body=encode_group_configuration(answer))

@@ -1,4 +1,4 @@
-"""Settings: 25 changes some while the broker runs, 26 shows all."""
+"""Handlers for GET_BROKER_CONFIG and UPDATE_BROKER_CONFIG."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BODY_BYTES_MAX = 64 * 1024
 
 
 class SettingsProcessor:
-    """Shows and changes how this replica is set up."""
+    """Handlers that show and change a replica's settings."""
 
     def __init__(self, context: BrokerContext, live: LiveSettings) -> None:
         self._context = context
@@ -33,7 +33,7 @@ class SettingsProcessor:
 
     @answers(Code.GET_BROKER_CONFIG, at=Place.HERE, needs=[on_cluster(GET)])
     def show(self, connection: Connection, command: Command) -> None:
-        """26: the settings as they hold now, as properties text."""
+        """Respond with the effective settings in the Java properties format."""
         lines = sorted(f"{name}={value}" for name, value in flatten_config(self._context.config))
         text = "\n".join([*lines, ""])
         version = encode_data_version(DataVersion()).decode()
@@ -41,14 +41,14 @@ class SettingsProcessor:
 
     @answers(Code.UPDATE_BROKER_CONFIG, at=Place.HERE, needs=[on_cluster(UPDATE)])
     async def update(self, connection: Connection, command: Command) -> None:
-        """25: changes settings, given as properties text.
+        """Change the live settings given in the Java properties format.
 
         Raises:
-            InvalidParameterError: One cannot be changed; nothing was.
-            NotLeaderError: They are the group's, and this replica does not lead.
+            InvalidParameterError: A setting or value is invalid. Nothing was changed.
+            NotLeaderError: The settings are group-scoped, and this replica is not the leader.
 
-        Durability: settings of the group are committed on a majority and hold here when
-        answered; those of a replica last until it stops.
+        Durability: group-scoped settings are committed and applied before the response.
+        Replica-scoped settings last until the replica stops.
         """
         if len(command.body) > BODY_BYTES_MAX:
             raise InvalidParameterError(f"the settings exceed {BODY_BYTES_MAX} bytes")
@@ -73,7 +73,7 @@ class SettingsProcessor:
         connection.reply(command)
 
     async def _change_template(self) -> None:
-        """Has topics that are created by sending get as many queues as the settings say now."""
+        """Update the template topic to the current `default_queue_count`."""
         context = self._context
         template, count = context.store.topic(AUTO_CREATE_TOPIC), context.config.default_queue_count
         if template is not None:

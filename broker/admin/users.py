@@ -1,4 +1,4 @@
-"""Users and rules: AUTHENTICATE, and 3001 to 3010, by which RocketMQ's tools manage them."""
+"""Handlers for AUTHENTICATE and for RocketMQ's user and ACL requests (AUTH_*)."""
 
 from __future__ import annotations
 
@@ -47,26 +47,25 @@ from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 GRACE_MAX_MS: Final = 30 * 86_400_000
-OLD_MAX: Final = 4  # secrets that count beside the newest
+OLD_MAX: Final = 4  # replaced secrets that may still be valid
 LEVEL_WAIT_S: Final = 5.0
 _LOOK_S: Final = 0.05
 _SUPER, _NORMAL, _ENABLED, _DISABLED = "Super", "Normal", "enable", "disable"
 
 
 class UserNotFoundError(NotFoundError):
-    """There is no such user."""
+    """The user does not exist."""
 
     response_code = ResponseCode.USER_NOT_EXIST
 
 
 class AccessProcessor:
-    """Shows and changes users and what they may do."""
+    """Handlers that log users in and manage users and their rules."""
 
     def __init__(self, context: BrokerContext) -> None:
-        """Takes what it needs."""
         self._context = context
         self._guard = context.guard
-        self._turn = asyncio.Lock()  # a change is made from what the one before has left
+        self._turn = asyncio.Lock()  # serializes read-modify-write changes
 
     @answers(
         Code.AUTHENTICATE,
@@ -74,10 +73,10 @@ class AccessProcessor:
         needs=[checks("nothing: this is the login")],
     )
     def log_in(self, connection: Connection, command: Command) -> None:
-        """30080: a connection becomes a user's; where nobody is asked, the answer is empty.
+        """Log a connection in. Without access control, the response is empty.
 
         Raises:
-            UnknownUserError: There is no such user, or the secret is another one.
+            UnknownUserError: The user does not exist, or the secret is wrong.
         """
         fields = {} if self._guard is None else self._guard.log_in(connection, command)
         connection.reply(command, 0, fields)
@@ -86,14 +85,14 @@ class AccessProcessor:
 
     @answers(Code.AUTH_CREATE_USER, at=Place.LEADER, needs=[on_user(CREATE)])
     async def create_user(self, connection: Connection, command: Command) -> None:
-        """3001: makes a user; one who is there already as he is asked for is fine.
+        """Create a user. Succeed without a change if an identical user exists.
 
         Raises:
-            InvalidParameterError: A value breaks a rule, or there is another one of that name.
+            InvalidParameterError: A value is invalid, or a different user has the same name.
         """
         asked, name = decode_user(bytes(command.body)), _user_name(command)
         async with self._turn:
-            await self._context.raft.read_barrier()  # it may be there already, and nothing to do
+            await self._context.raft.read_barrier()  # a no-op success must not rely on stale state
             users = read_users(self._context.store.rows)
             if name in users and self._is_as_asked(name, users[name], asked):
                 await self._context.raft.apply_barrier()
@@ -114,14 +113,14 @@ class AccessProcessor:
     @answers(
         Code.AUTH_UPDATE_USER,
         at=Place.LEADER,
-        needs=[on_user(UPDATE), checks("every right that the user has")],
+        needs=[on_user(UPDATE), checks("every permission that the user has")],
     )
     async def update_user(self, connection: Connection, command: Command) -> None:
-        """3002: changes what is given. `graceMs`: for how long the secret of before still counts.
+        """Update the given fields of a user. The old secret stays valid for `graceMs`.
 
         Raises:
-            UserNotFoundError: There is no such user.
-            InvalidParameterError: A value breaks a rule.
+            UserNotFoundError: The user does not exist.
+            InvalidParameterError: A value is invalid.
         """
         asked, name = decode_user(bytes(command.body)), _user_name(command)
         async with self._turn:
@@ -133,7 +132,7 @@ class AccessProcessor:
             changed = User(
                 secrets, _is_super(asked, user.is_super), _is_enabled(asked, user.is_enabled)
             )
-            # Whoever sets a secret can act as that user.
+            # Setting a user's secret confers all of that user's permissions.
             held = read_rules(self._context.store.rows).get(name, ())
             self._require_held(command, held, is_super=user.is_super or changed.is_super)
             await self._put([user_row(name, changed)])
@@ -143,10 +142,10 @@ class AccessProcessor:
 
     @answers(Code.AUTH_DELETE_USER, at=Place.LEADER, needs=[on_user(DELETE)])
     async def delete_user(self, connection: Connection, command: Command) -> None:
-        """3003: removes a user and his rules.
+        """Delete a user and the user's rules.
 
         Raises:
-            UserNotFoundError: There is no such user.
+            UserNotFoundError: The user does not exist.
         """
         name = _user_name(command)
         async with self._turn:
@@ -167,7 +166,7 @@ class AccessProcessor:
         Code.AUTH_GET_USER, at=Place.LEADER, needs=[checks("Get on the user, except for oneself")]
     )
     def get_user(self, connection: Connection, command: Command) -> None:
-        """3004: one user; nothing if there is none of that name."""
+        """Respond with one user, or with an empty body if the user does not exist."""
         name = _user_name(command)
         self._require_sight(command, name)
         user = read_users(self._context.store.rows).get(name)
@@ -180,7 +179,7 @@ class AccessProcessor:
         needs=[checks("any user; lists the users that the user may see")],
     )
     def list_users(self, connection: Connection, command: Command) -> None:
-        """3005: users whose name contains `filter`."""
+        """List the visible users whose names contain `filter`."""
         wanted = command.ext.get("filter", "")
         users = read_users(self._context.store.rows)
         found = [
@@ -196,14 +195,14 @@ class AccessProcessor:
         Code.AUTH_CREATE_ACL,
         Code.AUTH_UPDATE_ACL,
         at=Place.LEADER,
-        needs=[checks("Update on the user, and every right that is granted", changes=True)],
+        needs=[checks("Update on the user, and every permission granted", changes=True)],
     )
     async def put_rules(self, connection: Connection, command: Command) -> None:
-        """3006, 3007: adds rules to a user's; those on the same resource are replaced.
+        """Add rules to a user, replacing existing rules on the same resources.
 
         Raises:
-            UserNotFoundError: There is no such user.
-            InvalidParameterError: A rule means nothing.
+            UserNotFoundError: The user does not exist.
+            InvalidParameterError: A rule is invalid.
         """
         asked = decode_acl(bytes(command.body))
         name = _subject(command.ext.get("subject") or asked.subject or "")
@@ -236,13 +235,13 @@ class AccessProcessor:
     @answers(
         Code.AUTH_DELETE_ACL,
         at=Place.LEADER,
-        needs=[checks("Update on the user, and every right that is granted", changes=True)],
+        needs=[checks("Update on the user, and every permission granted", changes=True)],
     )
     async def delete_rules(self, connection: Connection, command: Command) -> None:
-        """3008: removes a user's rules on one resource, or all.
+        """Delete a user's rules on one resource, or all of the user's rules.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No rule matches.
         """
         name = _subject(command.ext.get("subject", ""))
         resource = command.ext.get("resource", "").strip()
@@ -265,7 +264,7 @@ class AccessProcessor:
         Code.AUTH_GET_ACL, at=Place.LEADER, needs=[checks("Get on the user, except for oneself")]
     )
     def get_rules(self, connection: Connection, command: Command) -> None:
-        """3009: the rules of a user; nothing if he has none."""
+        """Respond with a user's rules, or with an empty body if there are none."""
         name = _subject(command.ext.get("subject", ""))
         self._require_sight(command, name)
         rules = read_rules(self._context.store.rows).get(name, ())
@@ -279,7 +278,7 @@ class AccessProcessor:
         needs=[checks("any user; lists the users that the user may see")],
     )
     def list_rules(self, connection: Connection, command: Command) -> None:
-        """3010: the rules of users and on resources that contain the filters."""
+        """List the visible rules that match `subjectFilter` and `resourceFilter`."""
         subject = command.ext.get("subjectFilter", "").removeprefix(SUBJECT)
         resource = command.ext.get("resourceFilter", "")
         found = []
@@ -289,7 +288,7 @@ class AccessProcessor:
                 found.append(acl_of(name, map(_fields, kept)))
         connection.reply(command, body=encode_access(found))
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _require_held(
         self, command: Command, granted: Iterable[Rule], *, is_super: bool = False
@@ -343,14 +342,14 @@ class AccessProcessor:
         return Secret(self._guard.seal(name, secret))
 
     def _outgoing(self, name: str, user: User, secret: str, command: Command) -> Iterable[Secret]:
-        """Returns the secrets of before that are to count for a while, the newest first.
+        """Return the old secrets that stay valid for a grace period, newest first.
 
-        A change that is made again, since its outcome was unknown, must not end them.
+        A retry of the same change, after an unknown outcome, must not revoke them.
         """
         text = command.ext.get("graceMs", "0")
         grace_ms = int(text) if text.isascii() and text.isdigit() else -1
         if not 0 <= grace_ms <= GRACE_MAX_MS:
-            raise InvalidParameterError(f"graceMs must lie in 0..{GRACE_MAX_MS}")
+            raise InvalidParameterError(f"graceMs must be from 0 to {GRACE_MAX_MS}")
         now_ms, guard = self._context.clock.wall_ms(), self._guard
         if not grace_ms or guard is None:
             return ()
@@ -364,7 +363,7 @@ class AccessProcessor:
         await self._context.raft.submit(encode_entry(ChangeAccess(list(rows))))
 
     async def _wait_for_level(self) -> None:
-        """Waits until all replicas understand what is to be written; a new group takes a moment."""
+        """Wait until the feature level supports users. A new broker group needs a moment."""
         context, wanted = self._context, Level.SECOND_RELEASE
         deadline = context.clock.monotonic() + LEVEL_WAIT_S
         while context.store.level < wanted:
@@ -378,7 +377,7 @@ class AccessProcessor:
 
 
 def _differences(before: User, after: User) -> str:
-    """Returns what has changed of a user, for the audit log."""
+    """Describe the changes to a user, for the audit log."""
     parts = {
         "another secret": before.secrets != after.secrets,
         "super" if after.is_super else "no longer super": before.is_super != after.is_super,
@@ -388,9 +387,9 @@ def _differences(before: User, after: User) -> str:
 
 
 def _may_be_done(command: Command) -> bool:
-    """Whether there may be nothing to remove because the same request has come before.
+    """Return whether a missing target may mean that the same delete has already run.
 
-    RocketMQ's tools tell each replica of a cluster, as if each had users of its own.
+    RocketMQ's tools send the request to every replica, as if each had its own users.
     """
     return language_of(command) != LANGUAGE
 

@@ -1,20 +1,19 @@
-"""The leader's send path: from encoded messages to proposals, and from commits to answers.
+"""The leader's send path: batching of messages into Raft proposals, and their responses.
 
-All that arrives in one turn of the event loop becomes one log entry, because an entry has a price
-(a record header, a replication message, a share of an fdatasync, an LMDB transaction) that many
-messages should share. A turn that gathers more than `command_bytes_max` becomes several.
+Messages that arrive in one loop iteration share a log entry, which spreads the fixed cost of an
+entry: a record header, a replication message, an fdatasync and an LMDB transaction. A batch larger
+than `command_bytes_max` is split into several entries.
 
-Queue offsets are given when an entry gets its place in the log (`encode`), not when a message
-arrives: what is refused in between leaves no hole. The next offset of a queue is what the store has
-applied plus what is under way; the appender keeps that overlay for as long as this replica serves
-in one term. A new serving term starts from the store, which by then has applied everything that
-earlier terms can have committed.
+Queue offsets are assigned when an entry is appended to the log (`encode`), not when a message
+arrives, so a rejection in between leaves no gap. A queue's next offset is its applied maximum plus
+the messages in flight. The appender tracks this for one serving term. A new term starts from the
+store, which by then has applied everything that earlier terms can have committed.
 
-A request whose producer numbers its messages (`SendIdentity`) is stored once, however often it
-comes: a repetition gets the first one's place, or waits for the first one's outcome while that is
-under way. Together the applied table and the requests under way know every request that can be
-committed: what earlier terms left is applied before this replica serves, or gone. So deciding here,
-before an entry gets its place, needs no second decision when it is applied.
+A request with a `SendIdentity` is stored at most once. A duplicate gets the original's offsets, or
+waits for its outcome if it is still in flight. The applied producer state and the in-flight
+requests together cover every request that can commit, because entries of earlier terms are applied
+or discarded before this replica serves. Deduplicating before the append is therefore sufficient,
+and the state machine does not check again.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ _logger = logging.getLogger(__name__)
 
 # (result of the command, None) or (None, error)
 ProposalCallback = Callable[[object, DLedgerError | None], None]
-# (ids of topics that had been deleted before: nothing is stored in them; None) or ((), error)
+# (IDs of deleted topics, whose messages were not stored; None) or ((), error)
 SinglesCallback = Callable[[Collection[int], DLedgerError | None], None]
 
 
@@ -79,14 +78,14 @@ class AppenderConfig:
     """Limits of the send path.
 
     Attributes:
-        command_bytes_max: A log entry is closed once it has gathered this much. Larger entries
-            save nothing more and delay heartbeats.
-        request_bytes_max: Largest command that one request may become; at most Raft's limit.
-        pending_bytes_max: Messages gathered or on their way to a majority; beyond it, appends
-            are refused.
-        commands_in_flight_max: Entries on their way to a majority. When reached, messages go on
-            gathering, which makes entries larger exactly when the disk or network is slow.
-        lanes: How much is remembered of producers that number their messages.
+        command_bytes_max: Target size of a log entry. Larger entries gain nothing and delay
+            heartbeats.
+        request_bytes_max: Largest command for a single request. At most Raft's entry limit.
+        pending_bytes_max: Total size of pending and in-flight batches, beyond which appends are
+            rejected.
+        commands_in_flight_max: Most entries in flight. At the limit, messages keep accumulating, so
+            entries grow when the disk or network is slow.
+        lanes: Limits of the producer state used for deduplication.
     """
 
     command_bytes_max: int = 128 * 1024
@@ -109,7 +108,7 @@ class AppenderConfig:
 
 @dataclass(frozen=True)
 class AppenderStatistics:
-    """Work under way."""
+    """Sizes of the appender's pending and in-flight work."""
 
     pending_bytes: int
     commands_in_flight: int
@@ -117,19 +116,19 @@ class AppenderStatistics:
 
 
 class AppliedState(SendTable, Protocol):
-    """What the appender asks of the store."""
+    """The part of the state store that the appender reads."""
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
-        """Returns first and next queue offset as applied."""
+        """Return a queue's applied minimum offset and next offset."""
         ...
 
     def topic_by_id(self, topic_id: int) -> TopicConfig | None:
-        """Returns the topic, None if there is none (any more)."""
+        """Return a topic, or None if it does not exist."""
         ...
 
 
 class _SinglesRequest(NamedTuple):
-    """Single messages, and who waits for their outcome."""
+    """Single messages from the fast path, with their callbacks."""
 
     singles: Singles
     callback: SinglesCallback
@@ -137,7 +136,7 @@ class _SinglesRequest(NamedTuple):
 
 
 class _Gathering:
-    """One command being gathered, then proposed. Satisfies `StampedCommand`."""
+    """A MESSAGES command that is being filled or is in flight. Implements `StampedCommand`."""
 
     __slots__ = (
         "_owner",
@@ -160,8 +159,8 @@ class _Gathering:
     ) -> None:
         self._owner = owner
         self.builder = MessagesBuilder(limits)
-        self.prefix = prefix  # another command, of which the messages are a part
-        self.whole = whole  # called back instead of each request's own callback
+        self.prefix = prefix  # the start of an enclosing command, if any
+        self.whole = whole  # if set, replaces the callbacks of the requests
         self.size_bytes = len(prefix) + self.builder.size_bytes
         self.requests: list[AppendRequest] = []
         self.singles: list[_SinglesRequest] = []
@@ -169,13 +168,13 @@ class _Gathering:
         self._riders_bytes = attached_commands.prefix_bytes([])
 
     def add_singles(self, request: _SinglesRequest) -> None:
-        """Adds single messages of many requests, which are called back as one."""
+        """Add single messages from many requests that share one callback."""
         self.builder.add_singles(request.singles)
         self.size_bytes = len(self.prefix) + self.builder.size_bytes
         self.singles.append(request)
 
     def add(self, request: AppendRequest, rider: Rider | None) -> None:
-        """Adds the messages of a request."""
+        """Add the messages of one request."""
         self.builder.add(request.topic.topic_id, request.queue_id, request.part)
         self.size_bytes = len(self.prefix) + self.builder.size_bytes
         if rider is not None:
@@ -185,7 +184,7 @@ class _Gathering:
         self.requests.append(request)
 
     def encode(self, body_offset: int) -> bytearray:
-        """Returns the command for its place in the log; called once."""
+        """Encode the command for its position in the log. Called once."""
         if not self.riders:
             start = len(self.prefix)
             messages = self._owner._encode(self.builder, body_offset + start)
@@ -196,7 +195,7 @@ class _Gathering:
         return bytearray().join((prefix, messages))
 
     def takes(self, rider: Rider | None) -> bool:
-        """Whether a request with this rider, or with none, may join."""
+        """Return whether a request with this attached command, or with none, may join."""
         if self.whole is not None:
             return False
         if rider is None:
@@ -205,10 +204,10 @@ class _Gathering:
 
 
 class Appender:
-    """Turns messages into log entries. Satisfies `RaftListener`.
+    """Batcher that turns messages into log entries. Implements `RaftListener`.
 
-    Concurrency: the event loop only. Every accepted append is answered exactly once, provided
-    that Raft calls back for every proposal.
+    Call on the event loop. Each accepted append gets exactly one callback, provided that Raft calls
+    back for every proposal.
     """
 
     def __init__(
@@ -220,28 +219,28 @@ class Appender:
         message_ids: MessageIds | None = None,
         group_ms: Callable[[], int] | None = None,
     ) -> None:
-        """Makes an appender and registers it as a listener of `raft`.
+        """Create an appender and register it as a listener of `raft`.
 
         Args:
-            raft: Where commands are proposed.
-            store: What has been applied.
-            config: Limits.
-            clock: Store timestamps.
-            message_ids: Recognises messages that come again by their ids; without it none is.
-            group_ms: The group clock, by which riders get old; `clock` if None.
+            raft: Receives the proposals.
+            store: The applied state.
+            config: The limits.
+            clock: The source of store timestamps.
+            message_ids: Deduplicates by message ID. If None, `append_once` does not deduplicate.
+            group_ms: Returns the time for attached commands. Defaults to the wall clock.
         """
         self._raft = raft
         self._store = store
         self._config = config
         self._clock = clock
         self._serving_term: int | None = None
-        # Next queue offset of queues written in this term.  Invariant: at least the store's.
+        # Next offset of each queue written in this term. Never below the store's.
         self._next_offsets: dict[tuple[int, int], int] = {}
         self._under_way = RequestsUnderWay()
         self._numbered = NumberedSends(store, self._under_way)
         self.message_ids = message_ids
         self.group_ms = group_ms or clock.wall_ms
-        # Whether a consumer waits at a queue, by topic id and queue id.
+        # Returns whether a consumer is long-polling a queue, given topic ID and queue ID.
         self.is_awaited: Callable[[int, int], bool] = lambda _topic_id, _queue_id: True
         self._store_timestamp_ms = 0
         self._waiting: deque[_Gathering] = deque()  # the last one may still grow
@@ -253,16 +252,16 @@ class Appender:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of commands gathered or on their way to a majority."""
+        """Total size of the pending and in-flight batches."""
         return self._pending_bytes
 
     @property
     def request_bytes_max(self) -> int:
-        """Largest command that one request may become."""
+        """Largest command for a single request."""
         return self._config.request_bytes_max
 
     def statistics(self) -> AppenderStatistics:
-        """Returns how much is under way."""
+        """Return the sizes of the pending and in-flight work."""
         return AppenderStatistics(self._pending_bytes, self._commands_in_flight, len(self._waiting))
 
     def append(
@@ -276,35 +275,36 @@ class Appender:
         rider: Rider | None = None,
         leave: Callable[[], None] | None = None,
     ) -> bool:
-        """Takes the messages of one request; they become consecutive messages of one queue.
+        """Append the messages of one request at consecutive offsets of one queue.
+
+        If this method raises, nothing was accepted and `callback` will not be called.
 
         Args:
-            topic: As the store holds it.
-            queue_id: A queue of it.
-            messages: At least one. Not copied yet: they must not change until the callback.
-            callback: Called once, later, with the first queue offset, the physical offset of
-                each message (valid to keep) and None; or with -1, an empty list and an error,
-                whose `definite` says whether the messages may still be stored.
-            identity: By which a repetition of the request is known, if its producer numbers its
-                messages.
-            rider: What is applied together with the messages.
-            leave: Sends off what the callback has answered. With it, the callback may come when
-                the messages are committed, and before they are applied: it must not look for them.
+            topic: The topic, as stored.
+            queue_id: A queue of the topic.
+            messages: At least one message. They must not change until the callback.
+            callback: Called once, later. On success it receives the first queue offset, the
+                physical offsets (which it may keep) and None. On failure it receives -1, an empty
+                list and an error. Unless the error is `definite`, the messages may still be stored.
+            identity: The deduplication key, if the producer is idempotent.
+            attached: A command to apply atomically with the messages.
+            flush_response: Sends the response that `callback` wrote. If given, `callback` may run
+                between commit and apply, so it must not read the messages from the store.
 
         Returns:
-            Whether the request repeats an earlier one. Then it is not appended, and the callback
-            gets the earlier one's outcome; of what is no longer held, only the first message's
-            physical offset.
+            Whether the request is a duplicate. A duplicate is not appended, and `callback` receives
+            the original's outcome. If retention has deleted the original, `callback` receives only
+            the first physical offset.
 
-        Raises, with nothing accepted and no callback to come:
-            NotLeaderError: This replica does not serve as leader.
-            FlowControlError: Too much is under way.
+        Raises:
+            NotLeaderError: This replica is not the serving leader.
+            FlowControlError: Too many bytes are pending.
             MessageRejectedError: The request is too large for one log entry.
-            StaleSequenceError: Later messages of the producer are stored already; whether this
-                request is, nobody remembers.
+            StaleSequenceError: The producer has stored later messages, and it is no longer known
+                whether this request was stored.
 
-        Durability: at the callback without error the messages are durable on a majority and,
-        without `leave`, applied here.
+        Durability: on success, the messages are durable on a majority. Without `flush_response`,
+        they are also applied on this replica.
         """
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
@@ -328,7 +328,7 @@ class Appender:
         return False
 
     def knows(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
-        """Returns whether `append` would not take a single message with this identity for new."""
+        """Return whether `append` would treat a single message as a duplicate or as stale."""
         return self._numbered.knows(topic_id, queue_id, identity)
 
     def append_once(
@@ -341,7 +341,7 @@ class Appender:
         *,
         rider: Rider | None = None,
     ) -> bool:
-        """Takes a message that is known by its own id, as `append` does one of a known producer."""
+        """Append a message like `append`, but deduplicate it by its message ID."""
         ids = self.message_ids
         if ids is None:
             return self.append(topic, queue_id, messages, callback, rider=rider)
@@ -364,18 +364,16 @@ class Appender:
         callback: SinglesCallback,
         on_committed: Callable[[], None] | None = None,
     ) -> None:
-        """Takes single messages of many requests to many queues, which share one callback.
+        """Append single messages from many requests, with one callback for all.
+
+        Errors and durability are as in `append`.
 
         Args:
-            singles: About `command_bytes_max` in all.
-            callback: Called once, later. Without an error `singles` holds their places, but for
-                those in topics that had been deleted. It must not raise.
-            on_committed: May be called once before: when the messages are committed, all of them
-                will be stored at the places that `singles` holds, and they are not applied yet.
-
-        Raises, with nothing accepted and no callback to come: as `append`.
-
-        Durability: as `append`.
+            singles: The messages, up to about `command_bytes_max` in total.
+            callback: Called once, later, and must not raise. On success, `singles` contains the
+                offsets of all messages except those of deleted topics.
+            on_committed: May be called once before `callback`, when the messages are committed but
+                not applied. All of them will then be stored at the offsets in `singles`.
         """
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
@@ -388,15 +386,15 @@ class Appender:
         self._schedule_flush()
 
     def before_flush(self, hand_over: Callable[[], None]) -> None:
-        """Calls this once before the messages of this turn are proposed.
+        """Register a callback to run once, just before the pending batches are proposed.
 
-        For those who gather messages themselves while requests come in, to append them then.
+        A caller that collects messages itself uses the callback to append them.
         """
         self._gatherers.append(hand_over)
         self._schedule_flush()
 
     def _gathering(self, size: int, rider: Rider | None) -> _Gathering:
-        """Returns the command that so many bytes of messages join."""
+        """Return the pending batch that can take `size` more bytes, creating it if needed."""
         gathering = self._waiting[-1] if self._waiting else None
         if (
             gathering is None
@@ -409,7 +407,7 @@ class Appender:
         return gathering
 
     def _check_room(self, count: int, size: int) -> None:
-        """Raises what `append` says if so many messages of this size cannot be taken now."""
+        """Raise an error if a request is too large or too many bytes are pending."""
         config = self._config
         if size > config.request_bytes_max:
             raise MessageRejectedError(
@@ -428,18 +426,16 @@ class Appender:
         items: Sequence[tuple[TopicConfig, int, Sequence[EncodedMessage]]],
         callback: ProposalCallback,
     ) -> None:
-        """Proposes messages as part of another command: an entry of its own.
+        """Propose messages as the tail of another command, in a separate log entry.
+
+        Queue offsets are assigned as in `append`. If the command did not store its messages, later
+        appends in this term would leave a gap. The caller must therefore ensure that any condition
+        in the prefix still holds when the command is applied. Errors are as in `append`.
 
         Args:
-            prefix: What stands before the MESSAGES command in the entry.
-            items: Topic, queue id and messages.
+            prefix: The bytes that precede the MESSAGES command in the entry.
+            items: (topic, queue ID, messages) tuples.
             callback: Called once, later, with the command's result or an error.
-
-        Raises, with nothing accepted and no callback to come: as `append`.
-
-        Queue offsets are given as for `append`, when the entry gets its place. So the command
-        must store all of its messages, or none ever again in the term: whoever proposes sees to
-        it that the condition which the prefix sets will hold.
         """
         if self._serving_term is None:
             raise NotLeaderError(self._raft.leader_id, self._raft.term)
@@ -456,7 +452,7 @@ class Appender:
     # --- leadership -------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Begins to accept messages; queue offsets go on from what the store has applied."""
+        """Start accepting messages, continuing from the applied queue offsets."""
         self._fail_waiting()
         self._next_offsets.clear()
         self._under_way.clear()
@@ -466,14 +462,14 @@ class Appender:
         self._serving_term = term
 
     def on_stopped_serving(self) -> None:
-        """Refuses messages; those not proposed yet are answered as certainly not stored."""
+        """Stop accepting messages, and fail unproposed batches as definitely not stored."""
         self._serving_term = None
         self._next_offsets.clear()
         self._fail_waiting()
         self._under_way.clear()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing: what counts is whether this replica serves."""
+        """Do nothing: only the serving state matters."""
 
     def _repeats(
         self,
@@ -483,7 +479,7 @@ class Appender:
         count: int,
         callback: AppendCallback,
     ) -> bool:
-        """Answers a repeated request, now or later; False if the request is new."""
+        """If the request is a duplicate, arrange its callback and return True."""
         return self._numbered.repeats(topic_id, queue_id, identity, count, callback)
 
     # --- proposing --------------------------------------------------------------------------
@@ -494,7 +490,7 @@ class Appender:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Proposes what has gathered, as far as the window allows."""
+        """Propose the pending batches, up to the limit of entries in flight."""
         gatherers, self._gatherers = self._gatherers, []
         for hand_over in gatherers:
             hand_over()
@@ -516,13 +512,13 @@ class Appender:
         except InvariantError:
             raise
         except DLedgerError as error:
-            # Refused before it got a place: no queue offset was taken.
+            # Rejected before it was appended, so no queue offsets were assigned.
             decided(None, error)
 
     def _encode(self, builder: MessagesBuilder, body_offset: int) -> bytearray:
-        # Without this, offsets could be given out from a store that is still behind the log,
-        # and every replica would stop at an entry that does not fit.
-        invariant(self._serving_term is not None, "an entry got its place while not serving")
+        # A leader that is not serving may have unapplied entries. Offsets taken from its store
+        # could collide with them, and every replica would stop at the inconsistent entry.
+        invariant(self._serving_term is not None, "an entry was appended while not serving")
         now = max(self._clock.wall_ms(), self._store_timestamp_ms)
         self._store_timestamp_ms = now
         return builder.encode(body_offset, now, self._take_offsets)
@@ -535,16 +531,17 @@ class Appender:
         self._next_offsets[queue] = first + count
         return first
 
-    # --- answering --------------------------------------------------------------------------
+    # --- responding -------------------------------------------------------------------------
 
     def _answer_early(self, gathering: _Gathering) -> bool:
-        """Answers those who only want to know their messages' places, before these are applied.
+        """Respond after the commit, before the apply, to requests that need only offsets.
 
-        `Dispatcher` and `GrpcService` apply them before handling any request other than a send,
-        so every later read sees the acknowledged messages.
+        `Dispatcher` and `GrpcService` apply the entry before handling any request other than a
+        send, so every later read sees the acknowledged messages.
 
         Returns:
-            Whether everybody is answered, and no consumer waits for the messages.
+            Whether the apply may be deferred: all requests have their response, and no consumer is
+            waiting for the messages.
         """
         topic, is_awaited = self._store.topic_by_id, self.is_awaited
         early = [
@@ -579,7 +576,7 @@ class Appender:
         missing: tuple[int, ...] = ()
         if error is None:
             invariant(
-                isinstance(result, MessagesApplied), "unexpected result of messages", result=result
+                isinstance(result, MessagesApplied), "unexpected MESSAGES result", result=result
             )
             missing = result.missing_topic_ids  # type: ignore[attr-defined]
             self._under_way.applied()
@@ -610,4 +607,4 @@ def _call_whole(callback: ProposalCallback, result: object, error: DLedgerError 
 
 
 def _nothing(first: int, offsets: list[int], error: DLedgerError | None) -> None:
-    """The callback of a part of a larger command, which is called back as a whole."""
+    """Do nothing: the enclosing command has the only callback."""

@@ -1,24 +1,19 @@
-"""Requests that come again, of producers that number their messages. Serving leader only.
+"""Deduplication of retried sends. Serving leader only; call on the event loop.
 
-What is stored stands in the table of lanes; what is not applied yet, among the requests under way.
+Idempotent producers number their messages. `SequenceDeduplicator` looks a request up in the applied
+producer state and among the in-flight requests.
 
-Messages that come again, of producers that number none. Serving leader only.
+RocketMQ's 5.x clients instead keep a message's ID in every attempt, whichever queue, replica or
+connection they use. `MessageIdDeduplicator` prevents an ID from being stored twice in a topic. It
+needs no table of its own:
 
-Official 5.x clients give a message an id and keep it in every attempt to send it, whichever queue,
-replica or connection the attempt takes. So an id that is stored in a topic already is not stored
-there again. Where it is, several tables know that exist anyway:
+    key index            messages in the topic's queues
+    timers               delayed messages, until they are delivered to the topic
+    key index            half messages, in their own topic, under a key that clients cannot query
+    in-flight attempts   messages that are not applied yet
 
-    the key index        messages in the topic's queues
-    the timers           messages that wait for their time; afterwards they are in the topic
-    the key index        half messages, in their own topic and under a key that nobody can ask for
-    requests under way   what is not applied yet
-
-A leader serves only when everything earlier leaders can have committed is applied. So what is
-decided here, before a message gets its place, needs no second decision when it is applied.
-
-Requests between their arrival at the leader and their outcome.
-
-Concurrency: the event loop only.
+A leader serves only after it has applied everything that earlier leaders can have committed.
+Deduplicating before the append is therefore sufficient, and the state machine does not check again.
 """
 
 from __future__ import annotations
@@ -49,7 +44,7 @@ Lane = tuple[int, int, int]  # producer id, topic id, queue id
 
 
 class AppendRequest:
-    """Messages of one request on their way, and who waits for their outcome."""
+    """The messages of one in-flight request, and the callbacks waiting for its outcome."""
 
     __slots__ = (
         "callbacks",
@@ -77,15 +72,15 @@ class AppendRequest:
         self.callbacks = [callback]
         self.identity = part.identity
         self.count = len(part.messages)
-        self.is_overdue = False  # nobody waits any more, but it may still be applied
-        self.leave = leave  # what sends the answer off, if that may leave before the apply
+        self.is_overdue = False  # timed out, but may still be applied
+        self.leave = leave  # if set, the response may precede the apply
         identity = part.identity
         self.lane: Lane | None = (
             None if identity is None else (identity.producer_id, topic.topic_id, queue_id)
         )
 
     def answer(self, error: DLedgerError | None) -> None:
-        """Calls everyone back who has not been yet."""
+        """Call all callbacks that have not been called yet."""
         part = self.part
         callbacks, self.callbacks = self.callbacks, []
         for callback in callbacks:
@@ -96,10 +91,10 @@ class AppendRequest:
 
 
 class RequestsUnderWay:
-    """Identified requests that are neither applied nor certainly gone, by lane.
+    """In-flight requests of idempotent producers, by producer and queue.
 
-    A proposal whose time is over may still be applied as long as this replica serves. Its request
-    stays here until a later one is applied.
+    A proposal that timed out may still be applied while this replica serves. Its request stays here
+    until a later proposal is applied.
     """
 
     def __init__(self) -> None:
@@ -107,16 +102,16 @@ class RequestsUnderWay:
         self._overdue: list[AppendRequest] = []
 
     def clear(self) -> None:
-        """Forgets everything: another term begins, and decides what was under way."""
+        """Forget all requests. The next term either commits or discards them."""
         self._lanes.clear()
         self._overdue.clear()
 
     def add(self, lane: Lane, request: AppendRequest) -> None:
-        """Adds a request that was accepted."""
+        """Add an accepted request."""
         self._lanes.setdefault(lane, []).append(request)
 
     def find(self, lane: Lane, sequence: int, count: int) -> AppendRequest | Repeated:
-        """Returns the request that this one repeats, or what it is otherwise."""
+        """Return the in-flight original of a request, or whether the request is new or stale."""
         next_sequence = 0
         for request in self._lanes.get(lane, ()):
             first = request.identity.sequence if request.identity is not None else 0
@@ -126,11 +121,11 @@ class RequestsUnderWay:
         return Repeated.NO if sequence >= next_sequence else Repeated.TOO_OLD
 
     def decided(self, request: AppendRequest, error: DLedgerError | None) -> None:
-        """Takes the outcome of a request, before its senders get it."""
+        """Record the outcome of a request, before its callbacks run."""
         if request.lane is None:
             return
         if error is not None and not error.definite:
-            # Its proposal was encoded long ago.
+            # The proposal is already encoded, so free the messages.
             request.part.messages = ()
             request.part.stems = []
             request.is_overdue = True
@@ -139,7 +134,7 @@ class RequestsUnderWay:
         self._remove(request)
 
     def applied(self) -> None:
-        """Notes that a proposal was applied, and so was every earlier one."""
+        """Drop timed-out requests: a later proposal was applied, and so were they."""
         overdue, self._overdue = self._overdue, []
         for request in overdue:
             self._remove(request)
@@ -155,7 +150,7 @@ class RequestsUnderWay:
 def call_back(
     callback: AppendCallback, first: int, offsets: list[int], error: DLedgerError | None
 ) -> None:
-    """Calls back; one requester's failure must not cost the others their answers."""
+    """Run a callback and log any exception, so that the other callbacks still run."""
     try:
         callback(first, offsets, error)
     except InvariantError:
@@ -164,27 +159,27 @@ def call_back(
         _logger.exception("append callback failed")
 
 
-# How long a repetition waits whose first attempt nobody waits for any more: without a pause its
-# producer would ask again at once.
+# Delay before responding to a duplicate whose original timed out. Without the delay, the producer
+# would retry in a tight loop.
 RECHECK_S: Final = 0.5
 
 
 class SendTable(Protocol):
-    """What the store knows of producers."""
+    """The part of the state store that holds producer state."""
 
     def find_send(
         self, producer_id: int, topic_id: int, queue_id: int, sequence: int, count: int
     ) -> LaneBatch | Repeated:
-        """Returns where a producer's request is stored already, or what it is otherwise."""
+        """Return the stored location of a request, or whether the request is new or stale."""
         ...
 
     def read_units(self, topic_id: int, queue_id: int, start: int, count: int) -> list[QueueUnit]:
-        """Returns ConsumeQueue units."""
+        """Return ConsumeQueue units."""
         ...
 
 
 class NumberedSends:
-    """Recognises requests by their producer's numbers."""
+    """Deduplicator by producer ID and sequence number."""
 
     def __init__(self, store: SendTable, under_way: RequestsUnderWay) -> None:
         self._store = store
@@ -198,11 +193,11 @@ class NumberedSends:
         count: int,
         callback: AppendCallback,
     ) -> bool:
-        """Answers a repeated request, now or later; False if the request is new.
+        """If the request is a duplicate, arrange its callback and return True.
 
         Raises:
-            StaleSequenceError: It comes behind later ones, and nobody remembers whether it is
-                stored.
+            StaleSequenceError: The producer has sent later messages, and it is no longer known
+                whether this request was stored.
         """
         producer_id, sequence = identity
         stored = self._store.find_send(producer_id, topic_id, queue_id, sequence, count)
@@ -212,7 +207,7 @@ class NumberedSends:
             return True
         first = self._under_way.find((producer_id, topic_id, queue_id), sequence, count)
         if isinstance(first, AppendRequest):
-            if first.is_overdue:  # its time is over, but not its proposal's
+            if first.is_overdue:  # the original timed out, but may still commit
                 loop.call_later(
                     RECHECK_S, self._recheck, topic_id, queue_id, identity, count, callback
                 )
@@ -226,7 +221,7 @@ class NumberedSends:
         return False
 
     def knows(self, topic_id: int, queue_id: int, identity: SendIdentity) -> bool:
-        """Returns whether a producer's single message, or a later one, has come before."""
+        """Return whether this single message, or a later one, was already received."""
         producer_id, sequence = identity
         stored = self._store.find_send(producer_id, topic_id, queue_id, sequence, 1)
         first = self._under_way.find((producer_id, topic_id, queue_id), sequence, 1)
@@ -264,28 +259,27 @@ class NumberedSends:
 
 
 def still_under_way() -> CommitTimeoutError:
-    """Returns the error of a repetition whose first attempt has no outcome yet."""
+    """Return the error for a duplicate whose original has no outcome yet."""
     return CommitTimeoutError("an earlier attempt is still in progress; its outcome is unknown")
 
 
-# Before the id of a half message: users' keys hold no such byte, for it separates properties.
+# Prefix of a half message's index key. It is the property separator, so no user key contains it.
 HALF_MARK: Final = "\x01"
-# The ids of official clients: hexadecimal digits that say which process makes them, and then others
-# that it counts up.
+# The message IDs of RocketMQ's clients are hexadecimal: a process prefix followed by a counter.
 _ID_LENGTH: Final = 34
 _PROCESS_LENGTH: Final = 18
 _PROCESSES_MAX: Final = 16_384
 
 
 class MessageId(NamedTuple):
-    """By which a message is known.
+    """The key by which a message is deduplicated.
 
     Attributes:
-        topic: Where it is going.
-        unique_key: Its id.
-        topic_id: Of the topic in which it is found by a key: that one, or that of half messages.
+        topic: The target topic.
+        unique_key: The message's ID.
+        topic_id: The topic whose key index has the message: the target or the half message topic.
         is_half: Whether it is a half message.
-        is_timed: Whether it may have to wait for its time.
+        is_timed: Whether it may be a delayed message.
     """
 
     topic: str
@@ -296,62 +290,62 @@ class MessageId(NamedTuple):
 
     @property
     def key(self) -> str:
-        """By which it is found in the key index."""
+        """The message's key in the key index."""
         return HALF_MARK + self.unique_key if self.is_half else self.unique_key
 
 
 class Attempt:
-    """A message under way, and who else waits for its outcome."""
+    """An in-flight message, and the callbacks of its duplicates."""
 
     __slots__ = ("callbacks", "is_overdue", "place")
 
     def __init__(self, place: tuple[int, str]) -> None:
         self.place = place
         self.callbacks: list[AppendCallback] = []
-        self.is_overdue = False  # nobody waits any more, but it may still be applied
+        self.is_overdue = False  # timed out, but may still be applied
 
 
 class Timers(Protocol):
-    """Messages that wait; `store.state.timer_table.TimerTable` is one."""
+    """The part of `store.state.timer_table.TimerTable` used for deduplication."""
 
     def find(self, unique_key: bytes) -> list[Timer]:
-        """Returns those with a unique key."""
+        """Return the timers of the messages with a unique key."""
         ...
 
 
 class KeyIndex(Protocol):
-    """What the store knows of keys; `StateStore` is one."""
+    """The part of `StateStore` used for deduplication by message ID."""
 
     @property
     def timers(self) -> Timers:
-        """Messages that wait."""
+        """The pending delayed messages."""
         ...
 
     def find_by_key(self, topic_id: int, key: str, *, unique: bool) -> list[int]:
-        """Returns physical offsets of messages, the newest first."""
+        """Return the physical offsets of the messages with a key, newest first."""
         ...
 
     def highest_unique_key(self, topic_id: int, beginning: str, length: int) -> str:
-        """Returns the highest unique key that begins so, "" without one."""
+        """Return the highest unique key with a prefix and length, or "" if there is none."""
         ...
 
 
 class Messages(Protocol):
-    """What is stored; `MessageReader` reads it."""
+    """The part of `MessageReader` used for deduplication."""
 
     def view(self, physical_offset: int) -> memoryview | None:
-        """Returns the message that begins there, None if none does."""
+        """Return the message that starts at a physical offset, or None."""
         ...
 
 
 class MessageIds:
-    """Recognises messages by their ids."""
+    """Deduplicator by message ID."""
 
     def __init__(self, store: KeyIndex, messages: Messages) -> None:
         self._store = store
         self._messages = messages
         self._under_way: dict[tuple[int, str], Attempt] = {}  # by topic id and key
-        # A proposal whose time is over may still be applied, until a later one is.
+        # Timed-out attempts, which may still be applied until a later proposal is.
         self._overdue: list[Attempt] = []
         # Cache by topic id and process: an upper bound of the ids that are stored or in flight.
         # A miss is filled from the key index, which has only applied messages, so a process with
@@ -360,19 +354,17 @@ class MessageIds:
         self._evict_at = _PROCESSES_MAX
 
     def begin_term(self) -> None:
-        """Forgets what was under way, and whose ids have come: another one may have led since."""
+        """Clear all state, because another leader may have stored messages in between."""
         self._under_way.clear()
         self._overdue.clear()
         self._highest.clear()
 
     def repeats(self, message_id: MessageId, callback: AppendCallback) -> bool:
-        """Answers a message that has come before, later; returns whether it has.
+        """If the message is a duplicate, arrange its callback and return True.
 
-        Args:
-            message_id: The message's.
-            callback: As an append's; gets the first attempt's outcome.
+        `callback` later receives the outcome of the first attempt.
 
-        Cost: one look into the key index, unless the id is the highest of its producer.
+        Cost: one key index lookup, unless the ID is the highest of its producer.
         """
         if self._is_highest(message_id):
             return False
@@ -391,7 +383,7 @@ class MessageIds:
         return False
 
     def begin(self, message_id: MessageId) -> Attempt:
-        """Takes note of a message that is new and has been accepted."""
+        """Record a new message that was accepted for appending."""
         place = message_id.topic_id, message_id.key
         attempt = self._under_way[place] = Attempt(place)
         return attempt
@@ -399,7 +391,7 @@ class MessageIds:
     def end(
         self, attempt: Attempt, first: int, offsets: list[int], error: DLedgerError | None
     ) -> None:
-        """Takes a message's outcome, and tells those who wait for it beside its sender."""
+        """Record an attempt's outcome and pass it to the callbacks of its duplicates."""
         if error is not None and not error.definite:
             attempt.is_overdue = True
             self._overdue.append(attempt)
@@ -409,7 +401,7 @@ class MessageIds:
             call_back(callback, first, offsets, error)
 
     def applied(self) -> None:
-        """Notes that a proposal was applied, and so was every earlier one."""
+        """Drop timed-out attempts: a later proposal was applied, and so were they."""
         if self._overdue:
             overdue, self._overdue = self._overdue, []
             for attempt in overdue:
@@ -420,7 +412,7 @@ class MessageIds:
             del self._under_way[attempt.place]
 
     def _is_highest(self, message_id: MessageId) -> bool:
-        """Whether a message is certainly new, for its producer counts its ids up."""
+        """Return whether an ID exceeds all earlier IDs of its process, and so must be new."""
         topic_id, key = message_id.topic_id, message_id.unique_key
         if len(key) != _ID_LENGTH or message_id.is_half or message_id.is_timed or not key.isascii():
             return False
@@ -435,7 +427,7 @@ class MessageIds:
         return is_highest
 
     def _evict_idle_processes(self) -> None:
-        """Drops the cached ids of all processes that have no message in flight."""
+        """Drop the cached IDs of all processes that have no message in flight."""
         busy = {(topic_id, key[:_PROCESS_LENGTH]) for topic_id, key in self._under_way}
         self._highest = {process: key for process, key in self._highest.items() if process in busy}
         # Relative to the entries kept, or many busy processes would cause a scan on every miss.
@@ -449,7 +441,7 @@ class MessageIds:
             call_back(callback, -1, [], still_under_way())
 
     def _stored(self, message_id: MessageId) -> ReceivedMessage | None:
-        """Returns the message with an id as it lies in the log."""
+        """Return the stored message with an ID, or None."""
         topic, unique_key = message_id.topic, message_id.unique_key
         if message_id.is_timed:
             for timer in self._store.timers.find(unique_key.encode()):

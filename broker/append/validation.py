@@ -1,13 +1,11 @@
-"""Turns what a client sends into what is stored, or refuses it, as when it is too large.
+"""Validation of sent messages and their encoding in the stored format. No I/O.
 
-Pure but for the maker of unique keys.
+The broker adds the properties CLUSTER, MSG_REGION and TRACE_ON, and UNIQ_KEY if it is missing. It
+removes POP_CK, which consumers would mistake for a receipt handle. The stored properties always end
+in 0x02, which clients may omit.
 
-Properties: the broker adds CLUSTER, MSG_REGION, TRACE_ON and, where the client gave none, UNIQ_KEY,
-and removes POP_CK, which would be taken for a receipt of its own. The stored string ends in 0x02,
-which clients may leave out.
-
-Source: RocketMQ `SendMessageProcessor`, `MessageExtEncoder`. We differ: delayed messages in a batch
-are refused, as this broker cannot keep their promise, rather than delivered at once.
+Source: RocketMQ `SendMessageProcessor`, `MessageExtEncoder`. Unlike in RocketMQ, delayed messages
+in a batch are rejected rather than delivered immediately.
 """
 
 from __future__ import annotations
@@ -37,12 +35,12 @@ from dledger.message import (
 
 REGION = "DefaultRegion"
 BATCH_COUNT_MAX = 16_384
-# One request becomes one entry of the replicated log, which is limited as well.
+# A request must fit into one log entry.
 STORED_BYTES_MAX = 5 * 1024 * 1024
 
 _TRANSACTION_BITS = int(MessageFlag.TRANSACTION_ROLLBACK)
 _PREPARED = int(MessageFlag.TRANSACTION_PREPARED)
-# A message with one of these in its properties may have to wait, or to stay hidden.
+# Properties that can make a message delayed or transactional.
 _NOT_PLAIN = (b"DELAY", b"TIMER_DELIVER", b"TRAN_MSG")
 _TAGS, _KEYS, _UNIQUE_KEY = b"TAGS", b"KEYS", b"UNIQ_KEY"
 _TAG_HASHES_MAX = 4096
@@ -53,7 +51,7 @@ _UNIQUE_KEY_MARK, _KEYS_MARK = b"UNIQ_KEY\x01", b"KEYS\x01"
 
 
 class SendFields(Protocol):
-    """What both forms of the send header have in common."""
+    """The fields common to both versions of the send header."""
 
     sys_flag: int
     born_timestamp_ms: int
@@ -64,16 +62,16 @@ class SendFields(Protocol):
 
 
 class PlacedSend(SendFields, Protocol):
-    """The same of a send that says to which queue it goes."""
+    """A send header that includes the target queue."""
 
     queue_id: int
 
 
 class KnownMessage(Protocol):
-    """A message of which is known what is in its properties; `LoneMessage` is one."""
+    """A message whose properties are already parsed, as on the gRPC fast path."""
 
     @property
-    def unique_key(self) -> str: ...  # noqa: D102 - as LoneMessage
+    def unique_key(self) -> str: ...  # noqa: D102 - plain field
     @property
     def tag(self) -> str: ...  # noqa: D102
     @property
@@ -87,11 +85,11 @@ class KnownMessage(Protocol):
 
 
 class Intake(NamedTuple):
-    """Messages ready to be appended.
+    """Encoded messages that are ready to be appended.
 
     Attributes:
-        messages: In the order of the request.
-        unique_key: Of a single message; empty for a batch.
+        messages: The messages, in request order.
+        unique_key: The unique key of a single message; empty for a batch.
     """
 
     messages: Messages
@@ -99,13 +97,13 @@ class Intake(NamedTuple):
 
     @property
     def single(self) -> EncodedMessage:
-        """The message of a request that is no batch."""
+        """The only message of a non-batch request."""
         (message,) = () if isinstance(self.messages, MessageRun) else self.messages
         return message
 
 
 def _shared(properties: str) -> dict[str, str]:
-    """Returns what a user, or a hook that traces, has set on a batch: all its messages have it."""
+    """Return the user properties set on a batch, which apply to all of its messages."""
     if not properties:
         return {}
     named = decode_properties(properties.encode("utf-8", "replace"))
@@ -113,30 +111,30 @@ def _shared(properties: str) -> dict[str, str]:
 
 
 class MessageIntake:
-    """Encodes messages as one broker stores them."""
+    """Validator and encoder of incoming messages."""
 
     def __init__(
         self, *, cluster_name: str, store_host: bytes, new_unique_key: Callable[[], str]
     ) -> None:
-        """Prepares encoding.
+        """Create an encoder.
 
         Args:
-            cluster_name: Added to every message.
-            store_host: Packed address at which this replica answers for its message ids.
-            new_unique_key: Makes ids for messages of clients that make none.
+            cluster_name: Added to every message as the CLUSTER property.
+            store_host: This replica's packed address, used in offset message IDs.
+            new_unique_key: Generates IDs for messages that have none.
         """
         self._store_host = store_host
         self._new_unique_key = new_unique_key
         self._suffix = (
             f"CLUSTER\x01{cluster_name}\x02MSG_REGION\x01{REGION}\x02TRACE_ON\x01true\x02".encode()
         )
-        # Few different tags are used over and over; hashing one takes longer than finding it.
+        # Cache: applications use few distinct tags, and hashing is slower than a lookup.
         self._tag_hashes: dict[bytes, int] = {}
-        # What stands beside UNIQ_KEY in the properties of batched messages, if nothing in it needs
-        # the broker's attention -> hash of its tag.  Bounded.
+        # Bounded cache for batched messages that need no special handling: properties other than
+        # UNIQ_KEY -> tag hash.
         self._plain: dict[bytes, int] = {}
-        self._plain_singles: dict[bytes, int] = {}  # the same of messages that came alone
-        # Bounded; mostly one for each topic.
+        self._plain_singles: dict[bytes, int] = {}  # the same cache for single messages
+        # Bounded cache, usually with one template per topic.
         self._templates: dict[tuple[str, int, int, int], StoredTemplate] = {}
 
     def encode(
@@ -149,20 +147,20 @@ class MessageIntake:
         born_host: bytes,
         is_batch: bool,
     ) -> Intake:
-        """Returns the messages of one request; offsets and store time are stamped later.
+        """Validate and encode the messages of a request, without offsets or store time.
 
         Args:
             header: The request's header.
-            body: The request's body: one message's, or the elements of a batch.
-            topic: Where it goes; checked by the caller.
-            queue_id: And to which queue.
-            born_host: Packed address of the sender.
-            is_batch: Whether the body is a batch.
+            body: One message body, or an encoded batch.
+            topic: The target topic, validated by the caller.
+            queue_id: The target queue.
+            born_host: The sender's packed address.
+            is_batch: Whether `body` is a batch.
 
         Raises:
-            MessageRejectedError: Something is too large, torn or not supported. Nothing happened.
-            PermissionDeniedError: A batch of transactional messages.
-            InvalidParameterError: A number makes no sense.
+            MessageRejectedError: A message is too large, malformed or unsupported.
+            PermissionDeniedError: The batch is transactional.
+            InvalidParameterError: The reconsume count is negative.
         """
         if header.sys_flag & _TRANSACTION_BITS == _PREPARED:
             raise PermissionDeniedError("a transactional message cannot be in a batch")
@@ -189,10 +187,10 @@ class MessageIntake:
     def plain(
         self, template: StoredTemplate, born_host: bytes, header: PlacedSend, body: bytes
     ) -> EncodedMessage | None:
-        """Returns a single message as `encode` does, None if it is not one that is quickly judged.
+        """Encode a single message on the fast path. Return None if it needs `encode`.
 
-        Such a message has a unique key of letters and digits, few other properties, none that the
-        broker looks at but TAGS and KEYS, and a body that is certainly not too large.
+        An eligible message has an alphanumeric unique key and short properties, of which the broker
+        interprets only TAGS and KEYS. The caller must have checked the body size.
         """
         try:
             raw = header.properties.encode()
@@ -229,10 +227,10 @@ class MessageIntake:
     def compose(
         self, topic: str, queue_id: int, message: KnownMessage, born_host: bytes
     ) -> EncodedMessage:
-        """Returns a single message as `encode` does, whose properties are known and in order.
+        """Encode a single message whose properties are already parsed and validated.
 
         Raises:
-            MessageRejectedError: Something is too large, or a number does not fit its field.
+            MessageRejectedError: The message is too large, or a number does not fit its field.
         """
         properties = message.properties.encode() + self._suffix
         if len(properties) > PROPERTIES_BYTES_MAX:
@@ -255,9 +253,10 @@ class MessageIntake:
         queue_id: int,
         body: bytes,
     ) -> MessageRun | None:
-        """Returns a batch whose messages are alike and need no attention, None if it is another.
+        """Encode a uniform batch on the fast path. Return None for any other batch.
 
-        Nothing is refused here: what is too large, or not known yet, is not for the quick way.
+        This method rejects nothing. Oversized batches and unfamiliar properties take the general
+        path.
         """
         batch = similar_batch(body) if len(body) <= STORED_BYTES_MAX else None
         if batch is None or not 0 < len(batch.keys[0]) <= UNIQUE_KEY_BYTES_MAX:
@@ -280,11 +279,11 @@ class MessageIntake:
     def _encode_batch(
         self, template: StoredTemplate, born: bytes, queue_id: int, body: bytes
     ) -> list[EncodedMessage]:
-        """Returns the messages of any batch; all are decoded before any is stored.
+        """Encode any batch, validating all of its messages before any is stored.
 
-        Most messages of a producer differ in nothing but body and unique key; for those, what
-        else is in their properties is looked at once. Several searches in the properties of each
-        message would cost more than all the rest.
+        Most messages of a producer differ only in body and unique key, so the rest of their
+        properties is analyzed once and cached. Searching each message's properties would dominate
+        the cost.
         """
         if len(body) > STORED_BYTES_MAX:
             raise MessageRejectedError(f"batch of {len(body)} bytes exceeds {STORED_BYTES_MAX}")
@@ -310,7 +309,7 @@ class MessageIntake:
                 raise MessageRejectedError("delayed messages in a batch are not supported")
             message = self._encode_one(template, born, queue_id, flag, piece, raw)
             add(message)
-            # Stored as it came, and nothing indexed but the tag and the key: so is the next one.
+            # Cacheable: the properties were kept as sent, and there are no KEYS to index.
             if key.isalnum() and message.stored.endswith(raw + suffix) and not message.keys:
                 if len(plain) >= _PLAIN_MAX:
                     plain.clear()
@@ -337,7 +336,7 @@ class MessageIntake:
     def template(
         self, topic: str, sys_flag: int, reconsume_times: int = 0, born_host_bytes: int = 8
     ) -> StoredTemplate:
-        """Returns what messages of a topic share, whose senders have such addresses.
+        """Return the cached template for the fields that a topic's messages share.
 
         Raises:
             MessageRejectedError: The topic is too long, or a number does not fit its field.
@@ -359,18 +358,18 @@ class MessageIntake:
         return template
 
     def indexed(self, record: bytes, properties: bytes) -> EncodedMessage:
-        """Returns a message that this broker made of a stored one, with what is indexed of it."""
+        """Wrap a record that the broker derived from a stored message, with its index values."""
         return self._encoded(record, properties, get_property(properties, _UNIQUE_KEY) or b"")
 
     def hidden(self, message: EncodedMessage, key: str = "") -> EncodedMessage:
-        """Returns a message that no key leads to, or only this one."""
+        """Return the message with its index values removed, except for an optional `key`."""
         return EncodedMessage(message.stored, unique_key=key.encode())
 
     def _complete(self, raw: bytes) -> tuple[bytes, bytes]:
-        """Returns the properties to store, and the unique key in them.
+        """Return the properties to store and their unique key.
 
-        One search of the whole string is several times cheaper than taking it apart, and most
-        messages have none of the names looked for.
+        Substring searches are several times cheaper than parsing, and most messages contain none of
+        the names searched for.
         """
         if raw and raw[-1] != 2:
             raw += b"\x02"
@@ -411,10 +410,11 @@ class MessageIntake:
 
 
 def _without_words(properties: bytes) -> tuple[bytes, Sequence[bytes]]:
-    """Cuts the value of KEYS, in which most messages differ, out of well-formed properties.
+    """Remove the value of KEYS, which differs between most messages, from the properties.
 
     Returns:
-        The rest, and the words; unchanged and none where the value is not plainly to be seen.
+        The remaining properties and the keys. If the value cannot be located cheaply, the
+        unchanged properties and no keys.
     """
     at = properties.find(_KEYS_MARK)
     if at < 0 or (at and properties[at - 1] != 2):

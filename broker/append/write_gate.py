@@ -1,10 +1,10 @@
-"""What a full disk does: whether a replica accepts writes, and who leads then.
+"""Admission control for writes, and leadership transfer when the disk is full.
 
-A follower without room does not store the leader's entries and says so in its answer; they are sent
-again until it can (`dledger/raft/engine.py`). Those that it cannot apply for want of space wait in
-its log. As long as a majority has room, the group takes writes. Otherwise, or when the leader's own
-disk is nearly full, the leader refuses them (`WriteGate`) and lets a replica with room lead. Reads
-go on, and the oldest messages are deleted early (`broker/disk/retention.py`).
+A follower with a full disk rejects the leader's entries, which are resent until they fit
+(`dledger/raft/engine.py`). Entries that it has no space to apply wait in its log. The broker group
+accepts writes while a majority has space. Otherwise, or when the leader's own disk is nearly full,
+`WriteGate` rejects writes. A leader that is low on space transfers leadership to a replica that has
+enough. Reads continue, and the oldest messages are deleted early (`broker/disk/retention.py`).
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ TRANSFER_S = 1.0
 
 
 class WriteGate:
-    """Checks leadership, free disk space and the amount of work under way.
+    """The check of leadership, free disk space and pending bytes that precedes a write.
 
-    A refusal here is definite: nothing was proposed. Space is looked at about once a second, not
-    per write; the log itself refuses what does not fit, so that the look is only there to leave
-    room for what follows a write (the state, votes, the process's own log).
+    A rejection is definite, because nothing was proposed. Free space is polled about once a second.
+    The log itself rejects entries that do not fit; this check only reserves space for the state,
+    the vote file and the process's log output.
     """
 
     def __init__(self, raft: RaftView, *, disk_free_min_bytes: int, pending_bytes_max: int) -> None:
@@ -34,26 +34,26 @@ class WriteGate:
         self._disk_free_min_bytes = disk_free_min_bytes
         self._pending_bytes_max = pending_bytes_max
         self._disk_error: str | None = None
-        self.free_bytes = 2 * disk_free_min_bytes  # as last looked at; enough before that
+        self.free_bytes = 2 * disk_free_min_bytes  # assume enough until the first poll
 
     @property
     def is_disk_full(self) -> bool:
-        """Whether writes are refused for want of space."""
+        """Whether writes are rejected for lack of disk space."""
         raft = self._raft
         return self._disk_error is not None or raft.is_log_full or bool(raft.full_replicas)
 
     @property
     def has_room_to_lead(self) -> bool:
-        """Whether there is room in the log, and twice the minimum for everything else."""
+        """Whether the log has space and at least twice the minimum is free."""
         return self.free_bytes >= 2 * self._disk_free_min_bytes and not self._raft.is_log_full
 
     def check(self) -> None:
-        """Raises if a write must be refused.
+        """Raise an error if a write must be rejected.
 
         Raises:
-            NotLeaderError: This replica does not serve as leader.
-            DiskFullError: Too little space is left. Reads go on.
-            FlowControlError: Too many bytes are on their way to a majority.
+            NotLeaderError: This replica is not the serving leader.
+            DiskFullError: Too little disk space is free.
+            FlowControlError: Too many bytes are waiting for a majority.
         """
         raft = self._raft
         if not raft.is_serving:
@@ -72,7 +72,7 @@ class WriteGate:
             )
 
     def observe_disk(self, free_bytes: int) -> None:
-        """Takes note of the free space of the data directory's file system."""
+        """Record the free space of the data directory's file system."""
         self.free_bytes = free_bytes
         if free_bytes < self._disk_free_min_bytes:
             if self._disk_error is None:
@@ -96,15 +96,15 @@ async def leave_full_disk(
     has_room: Callable[[str], Awaitable[bool]],
     interval_s: float,
 ) -> None:
-    """Looks for a better leader whenever this one lacks room. Runs for ever.
+    """Transfer leadership whenever this replica leads with too little space. Runs forever.
 
-    If nobody has room it stays as it is: writes are refused, definitely, and reads go on.
+    If no follower has space, this replica remains the leader.
 
     Args:
-        raft: Of this replica.
-        may_lead: Whether this replica has room for what a leader must write.
-        has_room: Asks a replica.
-        interval_s: Between two looks.
+        raft: This replica's Raft node.
+        may_lead: Returns whether this replica has enough space to lead.
+        has_room: Asks another replica whether it has enough space.
+        interval_s: The time between checks.
     """
     while True:
         await asyncio.sleep(interval_s)
@@ -115,14 +115,14 @@ async def leave_full_disk(
 async def _hand_over(raft: RaftView, has_room: Callable[[str], Awaitable[bool]]) -> None:
     progress = raft.peer_progress()
     connected = [peer for peer, theirs in progress.items() if theirs["connected"]]
-    # The one that has most of the log is ready first.
+    # Try the most up-to-date follower first, because it can take over soonest.
     for peer in sorted(connected, key=lambda peer: -progress[peer]["match_index"]):
         if not await has_room(peer) or not raft.is_serving:
             continue
-        logger.warning("the disk is full: handing the leadership to %s", peer)
+        logger.warning("the disk is full: transferring leadership to %s", peer)
         try:
             await raft.transfer_leadership(peer, timeout_s=TRANSFER_S)
         except DLedgerError as error:
-            logger.info("leadership not handed over: wanted=%s reason=%s", peer, error)
+            logger.info("leadership transfer failed: wanted=%s reason=%s", peer, error)
         else:
             return

@@ -1,1 +1,1 @@
-"""Copies of a group's data from which another group begins."""
+"""Backup of a broker group's data, and its restoration into a new broker group."""

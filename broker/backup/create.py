@@ -1,7 +1,7 @@
-"""Backs up a group from the files of one of its replicas, which may be running.
+"""Backup of a broker group from the files of one replica, which may be running.
 
-The log is copied up to its last valid record. The durable mark does not limit the copy: with
-`flush = "async"`, and after a power cut, acknowledged entries lie above it. As in recovery, the
+The log is copied up to its last valid record. The durable mark does not limit the copy: with `flush
+= "async"`, and after a power failure, acknowledged entries can be above it. As in recovery, the
 mark only distinguishes corruption (below it) from a torn tail (above it).
 
 New files are staged and verified before they are moved into the backup, so a failed attempt leaves
@@ -38,7 +38,7 @@ ATTEMPTS_MAX: Final = 10
 STAGING: Final = "staging"
 _STEP_BYTES: Final = 4 * 1024 * 1024
 
-Progress = Callable[[int, int], None]  # bytes copied, bytes in all
+Progress = Callable[[int, int], None]  # bytes copied, total bytes
 
 
 class BackupError(StoreError):
@@ -67,23 +67,23 @@ def take_backup(
     commit_index: int = 0,
     progress: Progress | None = None,
 ) -> Manifest:
-    """Copies a replica's data, or the changes since the previous backup.
+    """Copy a replica's data, or the changes since the previous backup.
 
     Args:
-        config: The replica's settings.
-        target: The folder for this group; it may hold an earlier backup of the same replica.
-        configuration: The members of the group.
+        config: The replica's configuration.
+        target: The broker group's backup directory. It may hold a backup of the same replica.
+        configuration: The members of the broker group.
         taken_ms: The time after which acknowledged entries may be missing.
-        commit_index: The backup must include this entry.
+        commit_index: An entry that the backup must include.
         progress: Called after each segment.
 
     Returns:
         The manifest of the backup.
 
     Raises:
-        BackupError: The folder holds something else, or the replica's data is damaged, incomplete
+        BackupError: The directory holds other data, or the replica's data is corrupt, incomplete
             or keeps changing.
-        StoreError: A disk is full or fails, or another backup is writing to the folder.
+        StoreError: A disk is full or has failed, or another backup is writing to the directory.
 
     Durability: synced on return. An interrupted backup can be repeated.
     """
@@ -128,7 +128,7 @@ def take_backup(
 
 
 def copy_file(source: Path, target: Path, size_bytes: int | None = None) -> None:
-    """Copies a file, or its first bytes, skipping runs of zeros. Durability: content is synced."""
+    """Copy a file or its first bytes, skipping runs of zeros. Durability: content is synced."""
     left = source.stat().st_size if size_bytes is None else size_bytes
     with source.open("rb") as old, open_private(target, "wb") as new:
         while left and (data := old.read(min(left, _STEP_BYTES))):
@@ -143,7 +143,7 @@ def copy_file(source: Path, target: Path, size_bytes: int | None = None) -> None
 
 
 def copy_snapshot(source: Path, target: Path) -> None:
-    """Copies a snapshot's directory. Durability: synced on return, including its name."""
+    """Copy a snapshot's directory. Durability: synced on return, including its name."""
     make_directory(target)
     for path in source.iterdir():
         copy_file(path, target / path.name)
@@ -165,7 +165,7 @@ def _check_target(target: Path, config: BrokerConfig) -> None:
 def _stage(
     source: Path, target: Path, previous: Manifest | None, progress: Progress | None
 ) -> tuple[SnapshotInfo | None, _LogCopy]:
-    """Stages a snapshot and a log from which the state can be rebuilt."""
+    """Stage a snapshot and a log from which the state can be rebuilt."""
     staging = target / STAGING
     for _ in range(ATTEMPTS_MAX):
         try:
@@ -204,7 +204,7 @@ def _newest_snapshot(source: Path) -> Path | None:
 
 
 def _stage_snapshot(source: Path, target: Path) -> SnapshotInfo | None:
-    """Stages a snapshot unless the backup has an intact copy. Returns None if it is damaged."""
+    """Stage a snapshot unless the backup has an intact copy. Return None if it is corrupt."""
     if source.is_dir() and not (source / MANIFEST).exists():
         return None
     manifest = (source / MANIFEST).read_bytes()
@@ -223,7 +223,7 @@ def _stage_snapshot(source: Path, target: Path) -> SnapshotInfo | None:
 def _stage_log(
     source: Path, target: Path, previous: Manifest | None, progress: Progress | None
 ) -> _LogCopy:
-    """Stages and verifies all segments from the first changed one on."""
+    """Stage and verify all segments from the first changed one on."""
     staged = target / STAGING / "log"
     # The mark is read first, so that everything below it is in the files listed next.
     mark = DurableMark.peek(OsFileSystem(), source)
@@ -266,10 +266,10 @@ def _stage_log(
 
 
 def _verify_and_trim(log: Path, mark: int | None) -> recovery.Examination:
-    """Checks every record and cuts the files after the last valid one.
+    """Check every record and truncate the files after the last valid one.
 
     Raises:
-        CorruptRecordError: The log is damaged below the mark.
+        CorruptRecordError: The log is corrupt below the mark.
     """
     found = recovery.Examination()
     try:
@@ -296,7 +296,7 @@ def _first_index(segment: Path) -> int:
 def _publish(
     target: Path, manifest: Manifest, snapshot: SnapshotInfo | None, previous: Manifest | None
 ) -> None:
-    """Moves the staged files into the backup, writes the manifest, and removes obsolete files."""
+    """Move the staged files into the backup, write the manifest, and remove obsolete files."""
     snapshots = Snapshots(target / "snapshots")
     if previous is None or not _continues(target, manifest, previous):
         # The old manifest and snapshots may describe a different history.
@@ -319,7 +319,7 @@ def _publish(
 
 
 def _continues(target: Path, manifest: Manifest, previous: Manifest) -> bool:
-    """Returns whether the new log contains the newest segment of the previous backup."""
+    """Return whether the new log contains the newest segment of the previous backup."""
     name = max(previous.segments, default=None)
     if name is None or name not in manifest.segments or not (target / "log" / name).exists():
         return False

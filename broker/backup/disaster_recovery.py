@@ -1,7 +1,7 @@
-"""A backup of a group whose majority is lost for good, from a replica that is left.
+"""Backup from a surviving replica after a broker group has permanently lost its quorum.
 
-It holds all that this replica has. What the lost ones alone acknowledged is missing; entries that
-nobody ever acknowledged may be in it.
+The backup contains the replica's whole log. Acknowledged entries that only the lost replicas had
+are missing, and entries that were never acknowledged may be included.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from store.log.members_file import load_members
 def back_up_survivor(
     config: BrokerConfig, target: Path, *, progress: Progress | None = None
 ) -> Manifest:
-    """Copies what a replica holds whose group has no leader any more, running or not.
+    """Back up a running or stopped replica whose broker group has no leader.
 
     Args:
-        config: Of the replica.
-        target: A folder of this group's own.
-        progress: Called now and then.
+        config: The replica's configuration.
+        target: The broker group's backup directory.
+        progress: Called after each segment.
 
     Raises:
-        BackupError: The replica has no data, or the folder holds something else.
-        StoreError: A disk is full or fails, or the data is damaged.
+        BackupError: The replica has no data, or the directory holds other data.
+        StoreError: A disk is full or has failed, or the data is corrupt.
 
     Durability: synced on return.
     """
@@ -44,7 +44,7 @@ def back_up_survivor(
 
 
 def last_written_s(config: BrokerConfig) -> float:
-    """Returns when a replica has written to its log last, in seconds since 1970."""
+    """Return the time of a replica's last log write, in seconds since the epoch."""
     with os.scandir(config.data_directory / "log") as entries:
         return max(
             (entry.stat().st_mtime for entry in entries if entry.name.isdigit()), default=0.0

@@ -1,8 +1,8 @@
-"""What lies in a backup.
+"""The layout and manifest of a backup.
 
-BACKUP/GROUP/backup.json     what this module describes; written last
-BACKUP/GROUP/log/            segments of the CommitLog, as a replica has them
-BACKUP/GROUP/snapshots/      copies of the state, each with its manifest
+BACKUP/GROUP/backup.json     the manifest; written last
+BACKUP/GROUP/log/            CommitLog segments, in a replica's format
+BACKUP/GROUP/snapshots/      snapshots of the state, each with its own manifest
 BACKUP/GROUP/staging/        files of a backup in progress
 BACKUP/GROUP/LOCK            locked while a backup is in progress
 """
@@ -23,24 +23,24 @@ VERSION: Final = 1
 
 
 class SourceFile(msgspec.Struct, frozen=True, array_like=True):
-    """By which a file is known again: its size and when it was changed, in ns."""
+    """The size and modification time (ns) of a source file, used to detect changes."""
 
     size_bytes: int
     changed_ns: int
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a backup of one group holds.
+    """The description of one broker group's backup.
 
     Attributes:
-        version: Of this format.
-        cluster_name, broker_name: Of the group.
-        replica_id: The replica that it was taken from.
-        taken_ms: When; what was acknowledged before is in it.
-        configuration: Who belonged to the group.
-        first_index, last_index, last_term: What the log holds.
-        log_end: Physical offset behind it.
-        segments: The segments of the backup by name, each with the file it was copied from.
+        version: The version of this format.
+        cluster_name, broker_name: The names of the cluster and the broker group.
+        replica_id: The replica from which the backup was taken.
+        taken_ms: The backup contains every write acknowledged before this time.
+        configuration: The members of the broker group.
+        first_index, last_index, last_term: The range of entries in the log.
+        log_end: The physical offset of the end of the log.
+        segments: The source file of each segment, by segment name.
     """
 
     version: int = VERSION
@@ -57,10 +57,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_manifest(directory: Path) -> Manifest | None:
-    """Returns what a folder holds, None if it is no finished backup.
+    """Return a directory's manifest, or None if it holds no complete backup.
 
     Raises:
-        StoreError: The file is damaged, or a newer program has written it.
+        StoreError: The manifest is corrupt or has an unsupported version.
     """
     path = directory / NAME
     try:
@@ -75,6 +75,6 @@ def read_manifest(directory: Path) -> Manifest | None:
 
 
 def write_manifest(directory: Path, manifest: Manifest) -> None:
-    """Says that a backup is whole. Durability: synced on return."""
+    """Write the manifest, which marks the backup as complete. Durability: synced on return."""
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
     replace_file(directory / NAME, text + b"\n")

@@ -1,8 +1,7 @@
-"""Makes the data directory of a replica of a new group from a backup.
+"""Restoration of a backup into the data directory of a new broker group's replica.
 
-The new group has the same log and the same state, but other members: each replica begins a new
-life, with a number that the old group never gave out, so that none of the two takes the other's
-replicas for its own.
+The new broker group has the same log and state but new members. Each replica gets an incarnation
+number that the old group never assigned, so neither group accepts the other's replicas.
 """
 
 from __future__ import annotations
@@ -33,23 +32,22 @@ _NEAR_ENTRIES, _NEAR_BYTES = 1000, 16 * 1024 * 1024
 
 
 def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None = None) -> Manifest:
-    """Fills an empty data directory from a backup of a group.
+    """Restore a backup into an empty data directory, and return the backup's manifest.
+
+    All replicas of the new broker group must be restored from the same backup with the same
+    `until_ms`.
 
     Args:
-        backup: The folder of the group.
-        config: Of the new replica. All replicas of the new group are made from the same backup,
-            to the same time.
-        until_ms: Leave out what was stored later; everything if None.
-
-    Returns:
-        What the backup holds.
+        backup: The broker group's backup directory.
+        config: The new replica's configuration.
+        until_ms: Omit entries stored after this time. If None, restore everything.
 
     Raises:
-        BackupError: There is no backup, the directory holds data, or the time is too early.
-        StoreError: The backup is damaged, or a disk is full or fails.
+        BackupError: There is no backup, the data directory is in use, or the time is too early.
+        StoreError: The backup is corrupt, or a disk is full or has failed.
 
     Durability: synced on return. After an error the directory holds no data. The log is moved into
-    place last, so a replica cannot start from a partly copied one.
+    place last, so a replica cannot start from a partial copy.
     """
     manifest = read_manifest(backup)
     if manifest is None:
@@ -84,7 +82,7 @@ def _restore(manifest: Manifest, backup: Path, config: BrokerConfig, until_ms: i
     # Without a durable mark, opening checks every record.
     log = CommitLog.open(staging / "log", StoreConfig(segment_bytes=config.store.segment_bytes))
     try:
-        if log.last_index < manifest.last_index:  # it was cut where it is damaged
+        if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged behind entry {log.last_index}")
         snapshots = Snapshots(staging / "snapshots")
         if until_ms is not None:
@@ -106,7 +104,7 @@ def _restore(manifest: Manifest, backup: Path, config: BrokerConfig, until_ms: i
 
 
 def _copy(manifest: Manifest, backup: Path, staging: Path) -> None:
-    """Copies the snapshots, and the segments that the manifest lists."""
+    """Copy the snapshots, and the segments that the manifest lists."""
     make_directory(staging / "snapshots")
     make_directory(staging / "log")
     for path in backup.glob("snapshots/*"):
@@ -120,7 +118,7 @@ def _copy(manifest: Manifest, backup: Path, staging: Path) -> None:
 
 
 def _keep_newest_usable(snapshots: Snapshots, log: CommitLog) -> bool:
-    """Keeps only the newest intact snapshot that matches the log. Returns whether there is one."""
+    """Keep only the newest intact snapshot that matches the log. Return whether it exists."""
     snapshots.keep_only(lambda info: log.term_at(info.applied_index) == info.applied_term)
     while (newest := snapshots.newest) is not None and not snapshots.verify(newest.applied_index):
         pass  # `verify` has removed it
@@ -152,9 +150,9 @@ def _new_life(manifest: Manifest, config: BrokerConfig, last_index: int, last_te
 
 
 def _cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> None:
-    """Drops what was stored after a time, and snapshots of later states."""
+    """Drop the entries stored after a time, and the snapshots that include them."""
     low, high = log.first_index, log.last_index + 1
-    while low < high:  # the first entry that was stored later; leaders' clocks are close
+    while low < high:  # find the first later entry; assumes little skew between leaders
         middle = (low + high) // 2
         stored_ms = _stored_ms(log, middle)
         if stored_ms is None or stored_ms > until_ms:
@@ -168,7 +166,7 @@ def _cut(log: CommitLog, snapshots: Snapshots, until_ms: int) -> None:
 
 
 def _stored_ms(log: CommitLog, index: int) -> int | None:
-    """Returns when the next messages from an entry on were stored; None behind the last ones."""
+    """Return the store time of the first messages at or after an index, or None."""
     while index <= log.last_index:
         entries = log.read_entries(index, _NEAR_ENTRIES, _NEAR_BYTES)
         for entry in entries:

@@ -1,1 +1,1 @@
-"""What lies on a replica's disk: opening it, snapshots, installing one, retention."""
+"""A replica's data directory: opening it, taking and installing snapshots, and retention."""

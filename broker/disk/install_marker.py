@@ -1,11 +1,11 @@
-"""The installation of a snapshot as the disk remembers it, so that a start can finish it.
+"""The marker file that lets a restart finish an interrupted snapshot installation.
 
     DATA/installing            msgpack [applied index, first record, done], then CRC-32
-    DATA/installing.done       the same that says done, to take its place
+    DATA/installing.done       the same with done set, prepared to replace `installing`
 
-`installing` exists from the moment on at which a received snapshot (`snapshots/incoming/`) takes
-the place of log and state. It says `done` when it has, and then goes when the log has reached the
-state; until then the state is allowed to be ahead of the log.
+`installing` is written just before a received snapshot (`snapshots/incoming/`) replaces the log and
+state. It is marked done after the replacement, and removed when the log has caught up with the
+state. While it exists, the state may be ahead of the log.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ DONE_MARKER: Final = "installing.done"
 
 
 class Installation(msgspec.Struct, frozen=True, array_like=True):
-    """What the marker says."""
+    """The contents of the marker file."""
 
     applied_index: int
     record: bytes
@@ -40,22 +40,19 @@ class Installation(msgspec.Struct, frozen=True, array_like=True):
 
 
 def read_marker(directory: Path) -> Installation | None:
-    """Returns what is being installed, None if nothing is.
+    """Return the installation in progress, or None.
 
     Raises:
-        StoreError: The marker is damaged.
+        StoreError: The marker is corrupt.
     """
     return _read(directory / MARKER)
 
 
 def begin_installation(directory: Path, applied_index: int, record: bytes) -> Installation:
-    """Writes the marker, and before it the one that is to take its place.
-
-    Returns:
-        What the latter says.
+    """Write the "done" marker and then the active marker. Return the former's contents.
 
     Raises:
-        DiskFullError: Nothing is being installed.
+        DiskFullError: The installation has not begun.
 
     Durability: synced on return.
     """
@@ -66,7 +63,7 @@ def begin_installation(directory: Path, applied_index: int, record: bytes) -> In
 
 
 def end_installation(directory: Path) -> None:
-    """Lets the marker say that only the log has to follow. A full disk does not hinder it.
+    """Mark the installation as done. This is only a rename, so it works on a full disk.
 
     Durability: synced on return.
     """
@@ -76,7 +73,7 @@ def end_installation(directory: Path) -> None:
 
 
 def forget_installation(directory: Path) -> None:
-    """Removes the marker. Durability: synced on return."""
+    """Remove the markers. Durability: synced on return."""
     with store_errors(directory):
         (directory / MARKER).unlink(missing_ok=True)
         (directory / DONE_MARKER).unlink(missing_ok=True)
@@ -86,14 +83,14 @@ def forget_installation(directory: Path) -> None:
 def finish_installation(
     directory: Path, log_config: StoreConfig, fs: FileSystem, snapshots: Snapshots
 ) -> Installation | None:
-    """At a start, before anything is opened: finishes what a crash has interrupted.
+    """Finish an installation that a crash interrupted. Call before opening the stores.
 
     Returns:
-        The installation whose log has not reached its state yet, or None.
+        The installation, if the log has not yet caught up with its state; otherwise None.
 
     Raises:
-        DiskFullError: No room; it can be done again.
-        StoreError: It cannot be finished; this replica must be rebuilt.
+        DiskFullError: The disk is full. The call may be repeated.
+        StoreError: The installation cannot be finished, and this replica must be rebuilt.
     """
     found = read_marker(directory)
     if found is None or found.is_done:
@@ -107,11 +104,11 @@ def finish_installation(
     state_directory = directory / "state"
     done = Installation(found.applied_index, found.record, is_done=True)
     if _read(directory / DONE_MARKER) != done:
-        _write(directory / DONE_MARKER, done)  # of an earlier version, which had none
+        _write(directory / DONE_MARKER, done)  # older versions did not write this file
     with store_errors(directory):
         reset_directory(fs, directory / "log", log_config, found.record)
         make_directory(state_directory)
-        (state_directory / DATA_FILE).unlink(missing_ok=True)  # makes room for the new one
+        (state_directory / DATA_FILE).unlink(missing_ok=True)  # frees space for the new file
     install_file(source, state_directory, info)
     snapshots.use(info)
     end_installation(directory)

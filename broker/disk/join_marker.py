@@ -1,9 +1,10 @@
-"""A data directory that is to join a group: made by `dledger replica rebuild` and `add-replica`.
+"""The join file, which prepares a data directory to join an existing broker group.
 
-    DATA/join        JSON: who this replica will be, and the group as its leader described it
+    DATA/join        JSON: this replica's identity, and the membership as reported by the leader
 
-It is read when the log is a new one; from then on the log's own files say who this replica is. The
-old data lies beside, in `DATA/old-<time>/`, until somebody removes it.
+The commands that add, rebuild or restore a replica write the file. It is read only while the log is
+new; afterwards the log's own files hold the identity. Any previous data stays in `DATA/old-<time>/`
+until an operator removes it.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from store.durable_io import make_directory, replace_file, sync_directory
 from store.state.lmdb_env import store_errors
 
 JOIN_FILE: Final = "join"
-# What a replica keeps, and a rebuilt one must not find.
+# The entries of a data directory that must not survive a rebuild.
 DATA_NAMES: Final = ("log", "state", "snapshots", MARKER, DONE_MARKER, JOIN_FILE)
 
 
 class Joining(msgspec.Struct, frozen=True):
-    """What the join file says."""
+    """The contents of the join file."""
 
     replica_id: str
     incarnation: int
@@ -34,10 +35,10 @@ class Joining(msgspec.Struct, frozen=True):
 
 
 def read_joining(directory: Path) -> Joining | None:
-    """Returns what a data directory was prepared for, None if it was not.
+    """Return the contents of a data directory's join file, or None if there is none.
 
     Raises:
-        StoreError: The file is damaged.
+        StoreError: The file is corrupt.
     """
     try:
         data = (directory / JOIN_FILE).read_bytes()
@@ -50,9 +51,9 @@ def read_joining(directory: Path) -> Joining | None:
 
 
 def move_aside(directory: Path, stamp: str) -> Path | None:
-    """Moves a replica's data out of the way; returns where to, None if there was none.
+    """Move a replica's data to `old-<stamp>/` and return that path, or None if it has none.
 
-    Nobody may have it open. Interrupted, it can be done again.
+    The data must not be in use. An interrupted call can be repeated.
     """
     found = [directory / name for name in DATA_NAMES if (directory / name).exists()]
     if not found:
@@ -69,7 +70,7 @@ def move_aside(directory: Path, stamp: str) -> Path | None:
 
 
 def write_joining(directory: Path, joining: Joining) -> None:
-    """Prepares an empty data directory. Durability: synced on return."""
+    """Write the join file into an empty data directory. Durability: synced on return."""
     is_new = not directory.exists()
     with store_errors(directory):
         make_directory(directory)

@@ -1,4 +1,4 @@
-"""The thread for work that blocks for long: copying snapshots, deleting segments."""
+"""The thread for long blocking work, such as copying snapshots and deleting segments."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ _MEANWHILE_S = 0.05
 
 
 class Maintenance(Protocol):
-    """Runs one piece of work after the other, away from the event loop."""
+    """An executor that runs blocking jobs one at a time, off the event loop."""
 
     async def run(self, work: Callable[[], T], meanwhile: Callable[[], None] | None = None) -> T:
-        """Returns what the work returns, or raises what it raises.
+        """Run a job and return its result, or raise its exception.
 
         Args:
-            work: Blocks for as long as it likes.
-            meanwhile: Called on the event loop now and then while the work is under way.
+            work: The blocking job.
+            meanwhile: Called periodically on the event loop while the job runs.
         """
         ...
 
     def close(self) -> None:
-        """Waits for the work under way; what has not begun is dropped."""
+        """Wait for the running job and cancel the queued jobs."""
         ...
 
 
 class InlineMaintenance:
-    """Does the work at once, for simulations and tests. Satisfies `Maintenance`."""
+    """A `Maintenance` that runs each job immediately, for simulations and tests."""
 
     async def run(self, work: Callable[[], T], meanwhile: Callable[[], None] | None = None) -> T:
-        """Returns what the work returns, or raises what it raises."""
+        """Run a job and return its result, or raise its exception."""
         return work()
 
     def close(self) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
 
 class MaintenanceThread:
-    """One thread of this process. Satisfies `Maintenance`."""
+    """A `Maintenance` backed by one thread."""
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="maintenance")
 
     async def run(self, work: Callable[[], T], meanwhile: Callable[[], None] | None = None) -> T:
-        """Returns what the work returns, or raises what it raises."""
+        """Run a job on the thread and return its result, or raise its exception."""
         running = asyncio.get_running_loop().run_in_executor(self._executor, work)
         while meanwhile is not None and not running.done():
             await asyncio.wait({running}, timeout=_MEANWHILE_S)
@@ -55,5 +55,5 @@ class MaintenanceThread:
         return await running
 
     def close(self) -> None:
-        """Waits for the work under way; what has not begun is dropped."""
+        """Wait for the running job and cancel the queued jobs."""
         self._executor.shutdown(wait=True, cancel_futures=True)

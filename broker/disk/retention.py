@@ -1,12 +1,15 @@
-"""Dropping old messages: which, by the leader's choice; then each replica's files.
+"""Retention: the leader decides which messages expire, and each replica deletes its files.
 
-The leader looks at its own sealed segments. When the oldest are old enough (or too many, or the
-disk is nearly full), it first has the minimum offsets of all queues raised that have messages in
-them, by entries that every replica applies, and then has the log before a physical offset declared
-dispensable. After that each replica removes the segments of its own that lie wholly before it, as
-soon as nothing needs them any more.
+The leader checks its sealed segments. If the oldest are too old, the log is too large or the disk
+is nearly full, it proposes two steps:
 
-Messages that are deleted before a consumer group has read them: counted, and said in the log.
+1. TRIM_QUEUES raises the minimum offset of every queue with messages in those segments.
+2. TRIM_LOG allows the log before a physical offset to be deleted.
+
+Each replica then deletes its own segments that end at or before that offset, as soon as no
+snapshot, unapplied entry or lagging follower needs them.
+
+Messages that are deleted before a consumer group has read them are counted and logged.
 """
 
 from __future__ import annotations
@@ -31,13 +34,13 @@ from store.filesystem import FileSystem
 
 logger = logging.getLogger(__name__)
 
-GROUPS_PER_TURN: Final = 50  # looked at in one turn of the loop
-COUNTED_MAX: Final = 10_000  # topics and groups that are counted apart
-_NAMED_MAX: Final = 20  # in one go, in the log
+GROUPS_PER_TURN: Final = 50  # between yields to the event loop
+COUNTED_MAX: Final = 10_000  # distinct (topic, group) counters
+_NAMED_MAX: Final = 20  # warnings per retention pass
 
 
 class UnreadWatch:
-    """Takes note of what goes unread from some queues. One for each time that old messages go."""
+    """Tracker of the unconsumed messages that one retention pass deletes."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
@@ -45,7 +48,7 @@ class UnreadWatch:
         self._lost: Counter[tuple[str, str]] = Counter()
 
     async def look(self) -> None:
-        """Finds out where groups are. Those that have left a topic do not count."""
+        """Load the consumer offsets, skipping groups that have left the topic."""
         store, has_left = self._context.store, self._context.clients.has_left
         for number, group in enumerate(store.groups_with_offsets(), 1):
             for (name, queue_id), offset in store.consumer_offsets(group).items():
@@ -57,14 +60,14 @@ class UnreadWatch:
                 await asyncio.sleep(0)
 
     def note(self, topic: str, queue: tuple[int, int], low: int, minimum: int) -> None:
-        """Takes note that the messages of a queue in `[low, minimum)` go."""
+        """Record that a queue's messages in `[low, minimum)` are being deleted."""
         for group, offset in self._offsets.get(queue, ()):
             count = minimum - max(low, offset)
             if count > 0:
                 self._lost[topic, group] += count
 
     def tell(self, why: str) -> None:
-        """Counts and logs what went unread."""
+        """Add the unconsumed messages to the counters and log them."""
         totals = self._context.counters.unread_deleted
         for place, count in self._lost.items():
             if place in totals or len(totals) < COUNTED_MAX:
@@ -84,7 +87,7 @@ class UnreadWatch:
 
 
 MINIMUMS_PER_COMMAND: Final = 1000
-QUEUES_PER_TURN: Final = 128  # looked at in one turn of the loop: about 2 ms
+QUEUES_PER_TURN: Final = 128  # between yields to the event loop: about 2 ms
 
 
 def choose_boundary(
@@ -97,17 +100,17 @@ def choose_boundary(
     log_bytes: int,
     index_max: int,
 ) -> int | None:
-    """Returns the physical offset before which the log may go, None if all of it stays. Pure.
+    """Return the physical offset before which the log may be deleted, or None. No I/O.
 
     Args:
-        segments: The sealed ones, the oldest first. One without messages counts as old as the
-            next that has some.
-        now_ms: The present, by the clock that dates the segments.
-        retention_ms: Older messages go.
-        bytes_max: What the log may take; 0 for no limit.
-        bytes_short: What is lacking in free space.
-        log_bytes: What the log takes.
-        index_max: The entry with this index and all newer ones stay.
+        segments: The sealed segments, oldest first. A segment without messages takes the age of
+            the next segment that has some.
+        now_ms: The current time, on the clock that dated the segments.
+        retention_ms: The maximum age of messages.
+        bytes_max: The maximum size of the log, or 0 for no limit.
+        bytes_short: The number of bytes that must be freed.
+        log_bytes: The current size of the log.
+        index_max: The oldest entry that must be kept.
     """
     ages: list[int | None] = []
     newer: int | None = None
@@ -119,6 +122,7 @@ def choose_boundary(
     for segment, newest_ms in zip(segments, reversed(ages), strict=True):
         is_old = newest_ms is not None and now_ms - newest_ms > retention_ms
         is_too_much = bool(bytes_max) and log_bytes - dropped > bytes_max
+        # Only a prefix of the log can be deleted, so stop at the first segment that must stay.
         if segment.facts.last_index >= index_max:
             break
         if not (is_old or is_too_much or dropped < bytes_short):
@@ -130,7 +134,13 @@ def choose_boundary(
 
 @dataclass
 class _Hold:
-    """Since when a follower keeps segments from going, what it took last, and what ends that."""
+    """The progress of a follower that delays the deletion of segments.
+
+    Attributes:
+        begun: The time at which the wait started.
+        moved: The time at which the follower last made progress.
+        goal: The index that the follower must pass to end the wait.
+    """
 
     begun: float
     moved: float
@@ -141,10 +151,10 @@ class _Hold:
     is_over: bool = False
 
     def take_note(self, now: float, theirs: Mapping[str, int]) -> None:
-        """Looks whether the follower took something since the last time.
+        """Update `moved` if the follower has made progress since the last call.
 
-        Pieces that it got before, of the same snapshot, are nothing new. A newer snapshot counts
-        from its own beginning: it may never get as far as an older one did.
+        Resent chunks of the same snapshot are not progress. A newer snapshot is measured from zero,
+        because it may be smaller than the part of an older one that was received.
         """
         match = theirs["match_index"]
         snapshot = theirs.get("snapshot_index", 0)
@@ -158,13 +168,13 @@ class _Hold:
 
 
 class Patience:
-    """How long old segments are kept for a follower that still needs them. Pure.
+    """Policy for keeping old segments for followers that still need them. No I/O.
 
-    A follower that takes something, however slowly, is waited for: were the log's front to move on
-    while a snapshot is under way, or the log behind it, all of it would be in vain, and the next
-    snapshot would meet the same fate. One that takes nothing for so long (a full or dead disk, a
-    stopped process, no connection) is not waited for. When this replica's own disk is short of
-    space, its pace counts as well: it has that long for a segment, or has to begin anew.
+    Segments are kept for a follower that makes progress, however slowly. If the log were truncated
+    during a snapshot transfer or the following catch-up, the follower would need a new snapshot,
+    and might never catch up. They are not kept for a follower that makes no progress for `wait_s`
+    (a full or failed disk, a paused process, a lost connection). If this replica is low on space,
+    the follower gets only `wait_s` per segment, and otherwise has to start over.
     """
 
     def __init__(self, wait_s: float) -> None:
@@ -179,15 +189,15 @@ class Patience:
         *,
         is_short: bool = False,
     ) -> int | None:
-        """Returns the first index that followers may keep, None if there is none.
+        """Return the oldest index that followers still need and may keep, or None.
 
         Args:
-            now: Monotonic time.
-            oldest: Last index of the oldest segment, if that is to go.
-            progress: `RaftNode.peer_progress`. Followers away do not count, unless they were
-                waited for when the connection broke: one that is away for longer than messages
-                are kept gets a snapshot when it is back.
-            is_short: Whether this replica's disk lacks space.
+            now: The monotonic time.
+            oldest: The last index of the oldest segment, if that is to be deleted.
+            progress: The result of `RaftNode.peer_progress`. A disconnected follower counts only
+                if the wait for it began while it was connected. Otherwise it gets a snapshot if it
+                returns too late.
+            is_short: Whether this replica is low on disk space.
         """
         needed = [
             theirs["match_index"]
@@ -208,7 +218,7 @@ class Patience:
         *,
         is_short: bool,
     ) -> bool:
-        """Whether a follower has been waited for long enough."""
+        """Return whether to stop keeping segments for a follower."""
         match = theirs["match_index"]
         hold = self._holds.get(peer)
         if hold is not None and match > hold.goal:
@@ -235,7 +245,7 @@ class Patience:
 
 
 class Retention:
-    """Drops old messages of one replica's group (as leader) and old files of this replica."""
+    """The service that expires messages (on the leader) and deletes local segments."""
 
     def __init__(
         self,
@@ -246,7 +256,7 @@ class Retention:
         fs: FileSystem,
         wall_clocks: Callable[[Iterable[str]], Awaitable[list[int]]],
     ) -> None:
-        """`wall_clocks` asks other replicas what time it is; see `PeerQuestions`."""
+        """`wall_clocks` fetches the wall clock times of other replicas."""
         self._context = context
         self._stores = stores
         self._snapshotter = snapshotter
@@ -257,7 +267,7 @@ class Retention:
         self._ages = SegmentAges(context, stores)
 
     async def run(self, interval_s: float) -> None:
-        """Looks for old messages now and then. For ever."""
+        """Run a retention pass every `interval_s` seconds, forever."""
         while True:
             await asyncio.sleep(interval_s)
             try:
@@ -266,10 +276,10 @@ class Retention:
                 logger.warning("no old messages deleted: %s", error)
 
     async def look(self) -> None:
-        """Drops what may be dropped now.
+        """Run one retention pass.
 
         Raises:
-            DiskFullError: No room for a snapshot that must come first.
+            DiskFullError: There is no space for the snapshot that must precede the deletion.
             DiskFailureError: The disk failed.
         """
         if self._context.raft.is_serving:
@@ -281,7 +291,7 @@ class Retention:
                 logger.info("deleting old messages failed, trying again later: %s", error)
         await self._shorten_log()
 
-    # --- the leader's part ------------------------------------------------------------------
+    # --- on the leader ----------------------------------------------------------------------
 
     async def _trim_state(self) -> None:
         section = self._context.config.store
@@ -304,16 +314,18 @@ class Retention:
         if wanted is None or wanted <= stores.store.retained_offset:
             return
         if not clock.runs:
-            # What one clock that is wrong takes for old would be gone for good.
+            # Without the group clock, use the slowest wall clock. One clock that runs ahead must
+            # not delete messages for good.
             peers = [peer for peer, theirs in self._progress().items() if theirs["connected"]]
             now_ms = min([now_ms, *await self._wall_clocks(peers)])
+        # Never expire an entry that is unapplied here, or that a progressing follower needs.
         boundary = choose(index_max=min(applied, self._needed_index()), now_ms=now_ms)
         if boundary is None or boundary <= stores.store.retained_offset:
             return
         try:
             await keep_open_halves(self._context, boundary)
         except DiskFullError as error:
-            # As unread messages do: what must be dropped for want of space is dropped.
+            # Freeing space takes priority, as it does over unconsumed messages.
             logger.warning("open transactions may lose their messages: %s", error)
         old = by_age(bytes_max=0, bytes_short=0, index_max=applied, now_ms=now_ms)
         is_for_room = boundary > (old or 0) and bytes_short > 0
@@ -322,6 +334,8 @@ class Retention:
         count = await self._trim_queues(boundary, unread)
         why = "the disk is nearly full" if is_for_room else "retention"
         unread.tell(why)
+        # TRIM_LOG must follow every TRIM_QUEUES, so that no queue points into a deleted segment. If
+        # leadership is lost in between, the next leader finishes the job.
         await self._context.raft.submit(commands.encode_trim_log(boundary))
         level = logging.WARNING if is_for_room else logging.INFO
         logger.log(
@@ -329,7 +343,10 @@ class Retention:
         )
 
     async def _trim_queues(self, boundary: int, unread: UnreadWatch) -> int:
-        """Raises the minimum of every queue that has messages before the boundary."""
+        """Raise the minimum offset of each queue with messages before `boundary`.
+
+        Return the number of such queues.
+        """
         names = {topic.topic_id: name for name, topic in self._stores.store.topics.items()}
         store, raft = self._stores.store, self._context.raft
         count = 0
@@ -351,15 +368,15 @@ class Retention:
         return count
 
     def _first_kept(self, topic_id: int, queue_id: int, boundary: int) -> int:
-        """Returns the first queue offset whose message lies at or behind the boundary.
+        """Return the first queue offset whose message is at or after `boundary`.
 
-        Physical offsets rise within a queue, and messages added later lie further behind.
+        Physical offsets increase within a queue, so later appends cannot invalidate the result.
         """
         store = self._stores.store
         low, high = store.queue_bounds(topic_id, queue_id)
         first = True
         while low < high:
-            # Most queues have nothing to drop: their first message tells.
+            # Probe the first message first: most queues have nothing to delete.
             middle = low if first else (low + high) // 2
             first = False
             unit = store.read_units(topic_id, queue_id, middle, 1)[0]
@@ -373,7 +390,7 @@ class Retention:
         return self._context.raft.peer_progress()
 
     def _needed_index(self) -> int:
-        """Returns the first index that a follower still needs and may keep."""
+        """Return the oldest index that must be kept for followers."""
         oldest = next((facts.last_index for facts in self._stores.log.segments()), None)
         needed = self._patience.needed_index(
             self._context.clock.monotonic(), oldest, self._progress(), is_short=self._is_short()
@@ -381,19 +398,22 @@ class Retention:
         return self._stores.store.applied_index if needed is None else needed
 
     def _bytes_short(self) -> int:
-        """Returns what this replica's disk lacks in free space; something if others' are full."""
+        """Return the number of bytes to free; at least 1 if full followers block writes."""
         config = self._context.config
         wanted_bytes = config.store.retention_free_bytes
         least = 1 if wanted_bytes and self._context.raft.full_replicas else 0
         return max(least, wanted_bytes - self._fs.free_bytes(config.data_directory))
 
     def _is_short(self) -> bool:
-        """Whether followers must not keep more of the log here; before a leader hands over."""
+        """Return whether space is too low to keep extra segments for slow followers.
+
+        The threshold is above the one at which the leader transfers leadership.
+        """
         config = self._context.config
         least = max(config.store.retention_free_bytes, 4 * config.store.disk_free_min_bytes)
         return self._fs.free_bytes(config.data_directory) < least
 
-    # --- every replica's part ---------------------------------------------------------------
+    # --- on every replica -------------------------------------------------------------------
 
     async def _shorten_log(self) -> None:
         stores = self._stores
@@ -402,13 +422,16 @@ class Retention:
         if not doomed:
             return
         try:
+            # After a crash, the state is rebuilt from the newest snapshot and the log after it. A
+            # segment may therefore be deleted only when a durable snapshot covers it.
             newest = await self._snapshotter.covering(doomed[-1].last_index)
         except DiskFullError as error:
-            # What the one that there is covers makes room for the next.
+            # Deleting the segments that the existing snapshot covers frees space for the next.
             if stores.snapshots.newest is None:
                 raise
             logger.warning("no new snapshot, deleting only what the last one covers: %s", error)
             newest = stores.snapshots.newest
+        # Keep every entry needed for recovery, for applying, or by a lagging follower.
         index_max = min(newest.applied_index, stores.store.applied_index, self._needed_index())
         removal = stores.log.release_front(limit, index_max)
         if removal is None:

@@ -1,8 +1,8 @@
-"""How old the files of the log are, by the group clock. See `broker.replicated.group_clock`.
+"""The age of log segments by the group clock. See `broker.replicated.group_clock`.
 
-The leader has the group note up to where its log is complete whenever another segment is, and how
-much time has passed. So every replica can tell of each of its own segments since when it is
-complete at the latest, whatever clocks have stamped its messages.
+The leader replicates the group clock periodically and after each sealed segment, together with the
+offset up to which its log is complete. Any replica can thus tell by when each of its own segments
+was complete, regardless of the timestamps in the messages.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ logger = logging.getLogger(__name__)
 
 ENTRIES_LOOKED_AT: Final = 32
 _NEAR: Final = 10_000
-# What is not noted is lost when all replicas end at once.
+# Elapsed time that is not replicated is lost if all replicas stop at once.
 NOTE_TIME_MS: Final = 60_000
 
 
 class DatedSegment(NamedTuple):
-    """A sealed segment and when its newest message was stored, None if it holds none.
+    """A sealed segment and the store time of its newest message, or None if unknown.
 
-    By the group clock; before there is one, by the stamp of the message.
+    The time is a group clock time or, before that clock is in use, the message's timestamp.
     """
 
     facts: SegmentFacts
@@ -47,14 +47,14 @@ class DatedSegment(NamedTuple):
 
 
 def before_marks(segments: Sequence[DatedSegment], begun_ms: int) -> list[DatedSegment]:
-    """Returns segments from before the group clock, dated by it. Pure.
+    """Assign group clock times to segments that predate the group clock. No I/O.
 
-    Stamps only say how much older than the newest one each is; the newest counts as stored when the
-    clock began. A stamp lower than an earlier one is of a clock that was behind.
+    The newest segment is dated at the clock's start, and timestamps give only the relative age of
+    the others. A timestamp below an earlier one came from a slow clock and is ignored.
 
     Args:
-        segments: With the stamps of their messages, the oldest first.
-        begun_ms: When the clock began.
+        segments: Segments dated by message timestamps, oldest first.
+        begun_ms: The time at which the group clock started.
     """
     stamps = (-1 if segment.newest_ms is None else segment.newest_ms for segment in segments)
     highest = list(accumulate(stamps, max))
@@ -65,7 +65,7 @@ def before_marks(segments: Sequence[DatedSegment], begun_ms: int) -> list[DatedS
 
 
 def newest_stamp(log: LogView) -> int | None:
-    """Returns when the newest message was stored, as its stamp says; None if none is near."""
+    """Return the timestamp of the newest message, or None if no recent entry has messages."""
     return _stamp_before(log, log.last_index, max(log.first_index, log.last_index - _NEAR + 1))
 
 
@@ -79,17 +79,17 @@ def _stamp_before(log: LogView, last: int, first: int) -> int | None:
 
 
 class SegmentAges:
-    """Dates the sealed segments of a leader."""
+    """Calculator of the ages of the leader's sealed segments."""
 
     def __init__(self, context: BrokerContext, stores: Stores) -> None:
         self._context = context
         self._stores = stores
-        # By base offset. While a replica leads, its sealed segments never change: so for one term.
+        # Cache by base offset, valid for one term: a leader's sealed segments never change.
         self._newest_ms: dict[int, int | None] = {}
         self._term = 0
 
     async def note_time(self, retention_ms: int) -> None:
-        """Has the group note how much time has passed, and which segments are complete."""
+        """Replicate the group clock and the end of the sealed segments, if an update is due."""
         store, now_ms = self._stores.store, self._context.group_clock.now_ms()
         complete = max((facts.end for facts in self._stores.log.segments()), default=0)
         due_ms = min(NOTE_TIME_MS, max(1000, retention_ms // 50))
@@ -104,7 +104,7 @@ class SegmentAges:
                 logger.info("the group's clock was not stored, trying again later: %s", error)
 
     def dated(self) -> list[DatedSegment]:
-        """Returns the sealed segments and when the newest message of each was stored."""
+        """Return the sealed segments with the store time of each one's newest message."""
         if not self._context.group_clock.runs:
             return self._stamped()
         rows = self._stores.store.rows
@@ -120,7 +120,7 @@ class SegmentAges:
         return dated
 
     def _stamped(self) -> list[DatedSegment]:
-        """Returns the sealed segments with the stamp of the last message of each."""
+        """Return the sealed segments with the timestamp of each one's last message."""
         term = self._context.raft.term
         if term != self._term:
             self._newest_ms.clear()

@@ -1,10 +1,14 @@
-"""Sends and receives snapshots, and puts a received one in the place of log and state.
+"""Sending, receiving and installing snapshots.
 
-The order makes a crash at any moment leave the old log and state or lead to the new ones: the
-received copy is checked; `installing` is written (`broker.disk.install_marker`; from here on a
-start
-finishes the work); the log is reset to the first record; the state becomes the snapshot, which
-counts from now on; `installing` says `done`.
+The steps of an installation are ordered so that, after a crash at any point, the replica either
+keeps its old log and state or completes the installation:
+
+1. Verify the received copy.
+2. Write the `installing` marker (`broker.disk.install_marker`). From here on, a restart
+   completes the installation.
+3. Reset the log to its new first record.
+4. Replace the state, and make the received snapshot the newest one.
+5. Mark the installation as done.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ SNAPSHOT_BYTES_MAX: Final = 1 << 40
 
 
 class FileReader:
-    """A snapshot's file being sent. Satisfies `raft.protocols.SnapshotReader`."""
+    """A snapshot file being sent. Implements `raft.interfaces.SnapshotReader`."""
 
     def __init__(self, path: Path, info: SnapshotInfo) -> None:
         self.applied_index = info.applied_index
@@ -48,16 +52,16 @@ class FileReader:
         self._file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def read(self, position: int, size_bytes: int) -> bytes:
-        """Returns a piece; shorter only at the end."""
+        """Return a chunk, which is shorter than requested only at the end of the file."""
         return os.pread(self._file, size_bytes, position)
 
     def close(self) -> None:
-        """Lets go of it."""
+        """Close the file."""
         os.close(self._file)
 
 
 class FileWriter:
-    """A snapshot's file being received. Satisfies `raft.protocols.SnapshotWriter`."""
+    """A snapshot file being received. Implements `raft.interfaces.SnapshotWriter`."""
 
     def __init__(self, directory: Path, applied_index: int, size_bytes: int, crc: int) -> None:
         self.directory = directory
@@ -71,11 +75,11 @@ class FileWriter:
             self._file = open_private(directory / DATA_FILE, "wb")
 
     def write(self, data: bytes) -> None:
-        """Stores the next piece.
+        """Write the next chunk.
 
         Raises:
-            DiskFullError: The file is given up then.
-            RemoteProtocolError: There would be more than was announced.
+            DiskFullError: The disk is full, and the transfer must be aborted.
+            RemoteProtocolError: The data exceeds the announced size.
         """
         if self.position + len(data) > self.size_bytes:
             raise RemoteProtocolError("a snapshot is longer than announced")
@@ -84,18 +88,18 @@ class FileWriter:
         self.position += len(data)
 
     def finish(self) -> None:
-        """Hands what was written to the operating system."""
+        """Close the file, flushing it to the operating system."""
         with store_errors(self.directory):
             self._file.close()
 
     def abort(self) -> None:
-        """Throws away what was received."""
+        """Discard the received data."""
         self._file.close()
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
 class Installer:
-    """The snapshots of one replica. Satisfies `raft.protocols.SnapshotExchange`."""
+    """A replica's snapshot transfer service. Implements `raft.interfaces.SnapshotExchange`."""
 
     def __init__(
         self,
@@ -103,13 +107,6 @@ class Installer:
         stores: Stores,
         maintenance: Maintenance,
     ) -> None:
-        """Prepares the exchange.
-
-        Args:
-            directory: The replica's data directory.
-            stores: What lies in it, open.
-            maintenance: For copying and syncing.
-        """
         log = stores.log
         self._directory = directory
         self._stores = stores
@@ -124,22 +121,22 @@ class Installer:
 
     @property
     def catch_up_index(self) -> int:
-        """How far the state may be ahead of the log; 0: not at all."""
+        """The index up to which the state may be ahead of the log, or 0."""
         return 0 if self._catching_up is None else self._catching_up.applied_index
 
     def open_newest(self) -> FileReader | None:
-        """Returns the newest snapshot, None if there is none."""
+        """Open the newest snapshot for sending. Return None if there is none."""
         newest = self._snapshots.newest
         return None if newest is None else FileReader(self._snapshots.data_file(newest), newest)
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> FileWriter:
-        """Begins to receive one; an earlier unfinished one is given up.
+        """Start receiving a snapshot, discarding any unfinished one.
 
         Raises:
-            RemoteProtocolError: Sizes are impossible.
+            RemoteProtocolError: The size or index is out of range.
         """
         if not 0 < size_bytes <= SNAPSHOT_BYTES_MAX or applied_index <= 0:
-            raise RemoteProtocolError(f"a snapshot of {size_bytes} bytes at {applied_index}")
+            raise RemoteProtocolError(f"invalid snapshot of {size_bytes} bytes at {applied_index}")
         return FileWriter(self._snapshots.incoming, applied_index, size_bytes, crc)
 
     def install(
@@ -149,15 +146,16 @@ class Installer:
         may_install: Callable[[], bool],
         done: Callable[[int | None, DLedgerError | None], None],
     ) -> None:
-        """Replaces log and state; see `raft.protocols.SnapshotExchange`."""
+        """Replace the log and state in the background; see `SnapshotExchange.install`."""
         if not isinstance(writer, FileWriter):
-            raise RemoteProtocolError("not a snapshot of ours")
+            raise RemoteProtocolError("the snapshot was not received by this installer")
 
         async def run() -> None:
             try:
                 applied_index = await self._install(writer, record, may_install)
             except CorruptRecordError as error:
-                # The snapshot's, not the log's: it arrived damaged and is sent again.
+                # The received snapshot is corrupt, not the local log. That is not fatal: the leader
+                # sends the snapshot again.
                 done(None, RemoteProtocolError(str(error)))
             except DLedgerError as error:
                 done(None, error)
@@ -167,7 +165,7 @@ class Installer:
         self._task = asyncio.get_running_loop().create_task(run(), name="install-snapshot")
 
     async def close(self) -> None:
-        """Ends an installation under way; a start finishes it if it had begun for good."""
+        """Cancel any installation. If its marker was written, the next start completes it."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -182,35 +180,41 @@ class Installer:
         source = writer.directory / DATA_FILE
         await self._maintenance.run(lambda: copy_checked(source, state_directory, info))
         async with self._stores.copying:
-            # No await from here on: the event loop, and so Raft, sees the old or the new.
+            # No await from here on, so Raft sees either the old log and state or the new ones. The
+            # log may have advanced during the copy, and resetting it then could discard
+            # acknowledged entries.
             if not may_install():
                 snapshots.drop_received()
                 (state_directory / NEW_DATA_FILE).unlink(missing_ok=True)
-                raise TransferFailedError("the log has gone on meanwhile; no snapshot is needed")
+                raise TransferFailedError("the log has advanced; no snapshot is needed")
             self._exchange(info, record)
         return self._store.applied_index
 
     def _exchange(self, info: SnapshotInfo, record: bytes) -> None:
-        """Puts the received snapshot in the place of log and state.
+        """Replace the log and state with the received snapshot.
 
         Raises:
             DiskFullError: Nothing has changed.
-            DiskFailureError: The replica must stop; the next start finishes it.
+            DiskFailureError: The replica must stop. The next start completes the installation.
         """
+        # The marker must be durable before the log or state changes. Otherwise a crash would leave
+        # them mismatched with no record of how to finish.
         done = begin_installation(self._directory, info.applied_index, record)
         try:
             self._log.reset_to(record)
             self._store.replace()
             self._snapshots.use(info)
             end_installation(self._directory)
-        except Exception as error:  # whatever it is, half of it has happened
+        except Exception as error:  # log and state may not match, so any error is fatal
             raise DiskFailureError(f"a snapshot is installed half-way: {error}") from error
         self._catching_up = done
 
     def _on_durable(self, _index: int) -> None:
-        """Forgets the installation once the log has reached the state, also on disk."""
+        """Remove the marker once the synced log has caught up with the state."""
         if self._catching_up is None:
             return
+        # Use the synced index: if the marker were removed earlier, a power failure could leave the
+        # state ahead of the log, and the replica would not start.
         if self._log.synced_index < self._catching_up.applied_index:
             return
         try:

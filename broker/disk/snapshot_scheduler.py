@@ -1,4 +1,4 @@
-"""Takes snapshots of the state, now and then and on request, in the maintenance thread."""
+"""Periodic and on-demand snapshots of the state, taken on the maintenance thread."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from store.state.snapshots import SnapshotInfo
 
 logger = logging.getLogger(__name__)
 
-# After a reboot everything behind the newest snapshot is applied again before a leader serves:
-# 200,000 small entries take some seconds of a processor. At most a twentieth of the time goes into
-# copying.
+# After a reboot, all entries after the newest snapshot are replayed before a leader serves, and
+# 200,000 small entries take a few seconds of CPU time. Snapshots triggered by this limit take at
+# most a twentieth of the time.
 REPLAY_ENTRIES_MAX = 200_000
 LOOK_S = 5.0
 _REST = 20
@@ -24,21 +24,20 @@ _SYNC_POLL_S = 0.05
 
 
 class Snapshotter:
-    """Makes snapshots; one at a time, further requests wait for their turn."""
+    """The service that takes snapshots, one at a time."""
 
     def __init__(self, stores: Stores, maintenance: Maintenance) -> None:
         self._stores = stores
         self._maintenance = maintenance
         self._turn = asyncio.Lock()
         self._is_checked = False
-        self._took_s = 0.0  # the last copy
+        self._took_s = 0.0  # duration of the last copy
 
     async def run(self, interval_s: float) -> None:
-        """Takes a snapshot now and then, if anything was applied since the last. For ever.
+        """Take snapshots forever, skipping them while nothing new is applied.
 
-        Args:
-            interval_s: At the latest after so long; earlier if much was applied, and the first one
-                as soon as files of the log could go with it.
+        `interval_s` is the longest interval. A snapshot is taken sooner after many entries. The
+        first is taken as soon as it would allow a segment to be deleted.
         """
         is_due = not await self._check()
         while True:
@@ -55,7 +54,7 @@ class Snapshotter:
                 logger.warning("snapshot failed: %s", error)
 
     async def _wait(self, interval_s: float) -> None:
-        """Waits until the next snapshot is due."""
+        """Wait until the next snapshot is due."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         while (waited_s := loop.time() - began) < interval_s:
@@ -63,33 +62,33 @@ class Snapshotter:
             covered = 0 if newest is None else newest.applied_index
             applied = self._stores.store.applied_index
             is_long = applied - covered >= REPLAY_ENTRIES_MAX
-            # While as much is yet to be applied, a copy would take time from that, and soon be old.
+            # During a long replay, a snapshot would slow the replay and soon be out of date.
             is_behind = self._stores.log.last_index - applied >= REPLAY_ENTRIES_MAX
             if is_long and not is_behind and waited_s >= _REST * self._took_s:
                 return
             if newest is None and self._is_file_applied():
-                return  # on a full disk there may be no room for one, and so nothing could go
+                return  # deleting needs a snapshot, which may not fit once the disk is full
             await asyncio.sleep(min(interval_s - waited_s, LOOK_S))
 
     def _is_file_applied(self) -> bool:
-        """Whether a sealed file of the log is applied whole."""
+        """Return whether the oldest sealed segment is completely applied."""
         oldest = next(iter(self._stores.log.segments()), None)
         return oldest is not None and oldest.last_index <= self._stores.store.applied_index
 
     async def covering(self, index: int) -> SnapshotInfo:
-        """Returns an intact snapshot of a state after this entry; takes one if there is none.
+        """Return an intact snapshot beyond `index`, taking one if necessary.
 
-        Raises: as `take`.
+        Errors are as in `take`.
         """
         await self._check()
         newest = self._stores.snapshots.newest
         return newest if newest is not None and newest.applied_index > index else await self.take()
 
     async def _check(self) -> bool:
-        """Reads the snapshot that was there at the start: nobody is to rely on a damaged one.
+        """Verify the snapshot found at startup once, before retention relies on it.
 
         Returns:
-            Whether it was intact, or there was none.
+            False if this call found the snapshot corrupt.
         """
         snapshots = self._stores.snapshots
         async with self._turn, self._stores.copying:
@@ -100,10 +99,10 @@ class Snapshotter:
             return await self._maintenance.run(partial(snapshots.verify, found.applied_index))
 
     async def take(self) -> SnapshotInfo:
-        """Takes a snapshot of what is applied now.
+        """Take a snapshot of the applied state.
 
         Raises:
-            DiskFullError: No room; the older snapshot stays.
+            DiskFullError: The disk is full. The previous snapshot is kept.
             DiskFailureError: The disk failed.
 
         Durability: the snapshot, and the log up to its applied index, are synced on return.
@@ -114,13 +113,15 @@ class Snapshotter:
                 began = loop.time()
                 info = await self._copy()
                 self._took_s = loop.time() - began
-            # With flush "async" entries are applied before they are synced; a snapshot must never
-            # know more than the log after a power cut.
+            # With flush = "async", entries are applied before they are synced. Wait for the sync,
+            # or a power failure could leave the snapshot ahead of the log.
             while not self._is_overtaken(info) and stores.log.synced_index < info.applied_index:
                 stores.log.request_sync()
                 await asyncio.sleep(_SYNC_POLL_S)
             async with stores.copying:
                 newest = stores.snapshots.newest
+                # A snapshot from the leader may have been installed while the lock was released.
+                # Never replace it with an older one, from which the log no longer continues.
                 if newest is not None and self._is_overtaken(info):
                     return newest
                 await self._maintenance.run(partial(stores.snapshots.commit, info))
@@ -142,6 +143,6 @@ class Snapshotter:
                 logger.info("starting the snapshot again with more room: %s", error)
 
     def _is_overtaken(self, info: SnapshotInfo) -> bool:
-        """Whether there is one of this state or a later one: received, most likely."""
+        """Return whether an equal or newer snapshot exists, usually one from the leader."""
         newest = self._stores.snapshots.newest
         return newest is not None and newest.applied_index >= info.applied_index

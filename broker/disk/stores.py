@@ -1,4 +1,4 @@
-"""Opens what lies on a replica's disk, and checks that it belongs together."""
+"""Opening of a replica's log, state and snapshots, with checks that they are consistent."""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ from store.state.state_store import StateStore
 
 
 class StateAheadError(StoreError):
-    """The state has applied entries that the log does not hold: one of the two was replaced."""
+    """The state has applied entries that are not in the log: one of the two was replaced."""
 
     definite = True
 
 
 class StateBehindError(StoreError):
-    """The log no longer holds the entries that the state would have to apply next."""
+    """The log no longer contains the next entries that the state has to apply."""
 
     definite = True
 
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """Log, state and snapshots of one replica, open.
+    """The open log, state and snapshots of a replica.
 
     Attributes:
-        catching_up: The state may be ahead of the log so far.
-        copying: Held by whoever copies the state, or changes which snapshots there are.
+        catching_up: An installed snapshot, up to whose index the state may be ahead of the log.
+        copying: Lock held while the state is copied or the set of snapshots changes.
     """
 
     log: CommitLog
@@ -50,9 +50,9 @@ class Stores:
     copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def close(self, *, clean: bool) -> None:
-        """Closes all. The state is marked clean only above a log that was closed in order.
+        """Close the log and state. Mark the state clean only if the log closed successfully.
 
-        After a power cut the state must not know entries that the log lost.
+        Otherwise a power failure could leave the state with entries that the log has lost.
         """
         is_log_closed = False
         try:
@@ -70,13 +70,13 @@ def open_stores(
     sync_worker: SyncWorker | None = None,
     boot_id: Callable[[], str] | None = None,
 ) -> Stores:
-    """Opens the data directory.
+    """Open a data directory, finishing any interrupted snapshot installation.
 
     Raises:
-        ConfigError: The directory cannot be made.
-        DataDirectoryLockedError: Another process uses it.
-        CorruptRecordError: The log is damaged; nothing was changed.
-        StateAheadError, StateBehindError: Log and state do not belong together.
+        ConfigError: The directory cannot be created.
+        DataDirectoryLockedError: Another process is using the directory.
+        CorruptRecordError: The log is corrupt. Nothing was modified.
+        StateAheadError, StateBehindError: The log and state do not match.
         StoreError: The directory cannot be used.
     """
     directory, section = config.data_directory, config.store
@@ -89,7 +89,7 @@ def open_stores(
         segment_bytes=section.segment_bytes,
         tail_cache_bytes=section.tail_cache_bytes,
         flush=section.flush,
-        # More than the floor of the gate: a new segment must not by itself stop writing.
+        # Above the write gate's minimum, so that allocating a segment does not itself block writes.
         disk_free_bytes_min=2 * section.disk_free_min_bytes,
     )
     log_directory = directory / "log"
@@ -106,6 +106,8 @@ def open_stores(
     log = CommitLog.open(log_directory, log_config, fs, sync_worker=sync_worker, clock=clock)
     ahead_max = 0 if catching_up is None else catching_up.applied_index
     try:
+        # Keep only snapshots that match the log's index and term. The exception is a snapshot just
+        # installed, which the log has not reached yet.
         snapshots.keep_only(
             lambda info: (
                 info.applied_index == ahead_max
@@ -113,7 +115,7 @@ def open_stores(
             )
         )
         newest = snapshots.newest
-        # Only with a snapshot from which the log goes on is there something to restore.
+        # A snapshot is usable only if the log continues from it without a gap.
         may_restore = newest is not None and newest.applied_index + 1 >= log.first_index
         store = StateStore.open(
             directory / "state",
@@ -136,6 +138,8 @@ def open_stores(
 
 def _check(config: BrokerConfig, log: CommitLog, store: StateStore, ahead_max: int) -> None:
     directory = config.data_directory
+    # Applied entries were committed. If the log lacks them, this replica has lost entries that it
+    # acknowledged and must not vote or lead.
     if store.applied_index > max(log.last_index, ahead_max):
         raise StateAheadError(
             f"{directory / 'state'} has applied entry {store.applied_index}, but "

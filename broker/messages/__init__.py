@@ -1,1 +1,1 @@
-"""Pure rules for delayed, transactional, prioritized and dead-lettered messages."""
+"""Rules for delayed, transactional, prioritized and dead-lettered messages. No I/O."""

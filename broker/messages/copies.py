@@ -1,9 +1,7 @@
-"""Copies of stored messages, to be stored elsewhere. Pure.
+"""Copying of stored messages to other queues, within the property size limit. No I/O.
 
-Room in the properties of a message for what brokers add to it later. Pure.
-
-All properties of a message take 32,767 bytes at most, and a user's may nearly fill them. What a
-broker notes in a copy must not be the reason why there is none, so it gives way.
+A message's properties are limited to 32,767 bytes, and user properties may nearly fill them.
+Properties added by the broker must never prevent a copy, so they are dropped if they do not fit.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from dledger.model import TopicConfig
 
 
 def queue_for(topic: TopicConfig, queue_id: int) -> int:
-    """Returns where a message goes that was accepted when the topic had perhaps more queues."""
+    """Map a queue ID into a topic's current range, which may have shrunk since the send."""
     return queue_id % max(1, topic.write_queue_count or topic.read_queue_count)
 
 
@@ -38,15 +36,15 @@ def copy_of(
     raw: bytes,
     store_host: bytes,
 ) -> EncodedMessage:
-    """Returns a copy of a stored message, to be stored elsewhere.
+    """Encode a copy of a stored message for another queue.
 
     Args:
-        message: As decoded, its body as stored.
-        topic, queue_id: Where the copy goes.
-        reconsume_times: How often it has failed.
-        properties: What it is to be found by.
-        raw: Its properties as they are stored.
-        store_host: Packed address in message ids.
+        message: The decoded original, with its body as stored.
+        topic, queue_id: The target queue.
+        reconsume_times: The number of failed deliveries.
+        properties: The properties from which the tag and keys are indexed.
+        raw: The encoded properties to store.
+        store_host: The packed address for offset message IDs.
     """
     born_ip, _, born_port = message.born_host.rpartition(":")
     record = encode_stored(
@@ -75,7 +73,7 @@ def copy_of(
 
 RETRY_REASON: Final = "DL_RETRY_REASON"
 RETRY_HISTORY: Final = "DL_RETRY_HISTORY"
-# What brokers add, the least missed first.
+# Properties that the broker adds, least important first.
 _NOTES: Final = (
     RETRY_REASON,
     RETRY_HISTORY,
@@ -95,20 +93,20 @@ _NOTES_OF_DEAD: Final = (
 
 
 def make_room(properties: dict[str, str], bytes_wanted: int = 0) -> bool:
-    """Drops notes of brokers until so many bytes are free; returns whether they are."""
+    """Drop broker properties until `bytes_wanted` bytes are free; return whether they are."""
     return _drop(properties, _NOTES, PROPERTIES_BYTES_MAX - bytes_wanted) >= 0
 
 
 def make_fit(properties: dict[str, str]) -> None:
-    """Drops notes of brokers from a dead letter until it fits, and then what is longest."""
+    """Shrink a dead letter's properties to the limit: broker properties, then the longest."""
     names = (*_NOTES, *_NOTES_OF_DEAD)
     while _drop(properties, names, PROPERTIES_BYTES_MAX) < 0:
-        # Only what was no text when it was sent has grown since.
+        # Reached only if invalid UTF-8 in the original grew when it was decoded.
         del properties[max(properties, key=lambda name: len(properties[name]))]
 
 
 def _drop(properties: dict[str, str], names: tuple[str, ...], bytes_max: int) -> int:
-    """Drops properties in this order until the rest fits; returns how many bytes are left."""
+    """Drop the named properties in order until the rest fits; return the free bytes."""
     left = bytes_max - sum(map(_size, properties.items()))
     for name in names:
         if left >= 0:
@@ -119,6 +117,6 @@ def _drop(properties: dict[str, str], names: tuple[str, ...], bytes_max: int) ->
 
 
 def _size(item: tuple[str, str]) -> int:
-    """Returns the bytes of a property with its two separators."""
+    """Return the encoded size of a property, including its two separators."""
     name, value = item
     return len(name.encode()) + len(value.encode()) + 2

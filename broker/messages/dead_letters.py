@@ -1,24 +1,23 @@
-"""When a message becomes a dead letter, and what becomes of one that failed before that. Pure.
+"""Rules for redelivering and dead-lettering failed messages. No I/O.
 
-A message that a consumer could not process comes again to its group only, through the group's retry
-topic, after a delay that grows with every failure. A group tries `retry_max` times again (16 by
-default, negative: without end). Then the message goes to the group's dead-letter topic:
+A message that a consumer fails to process is redelivered to its consumer group only, through the
+group's retry topic. The delay grows with each failure. After `retry_max` redeliveries (16 by
+default; unlimited if negative), the message moves to the group's dead-letter topic. The paths are:
 
-    sent back (`send_back`)           by a consumer that pulls; also at once, if it says so
-    popped (`deliveries_max`)         as soon as the last delivery was not acknowledged in time
-    sent on (`is_beyond_retries`)     by a consumer in order, which tries again by itself
-    given up (`popping/giving_up`)    by a 5.x consumer that has it
+    `send_back`            a pull consumer returns it, or requests dead-lettering immediately
+    `deliveries_max`       the last delivery of a popped message is not acknowledged in time
+    `is_beyond_retries`    an ordered consumer, which retries locally, sends it to the retry topic
+    `broker/pop/acks.py`   a 5.x consumer requests dead-lettering
 
-Beside what RocketMQ notes in the message (RETRY_TOPIC, ORIGIN_MESSAGE_ID, DLQ_ORIGIN_…) we keep why
-it failed last and when it failed:
+In addition to RocketMQ's properties (RETRY_TOPIC, ORIGIN_MESSAGE_ID, DLQ_ORIGIN_…), dledger adds:
 
-    DL_RETRY_REASON   what the consumer said, at most 512 characters
-    DL_RETRY_HISTORY  times of the failures in ms, joined by commas; the newest 32
+    DL_RETRY_REASON   the consumer's reason for the last failure, at most 512 characters
+    DL_RETRY_HISTORY  the times of the last 32 failures in ms, separated by commas
 
-What does not fit into the properties is left out; see `broker.messages.copies`.
+Properties that do not fit are omitted; see `broker.messages.copies`.
 
-Source: RocketMQ `AbstractSendMessageProcessor`, `SendMessageProcessor`. We differ: a group whose
-maximum is negative retries without end.
+Source: RocketMQ `AbstractSendMessageProcessor`, `SendMessageProcessor`. Unlike in RocketMQ, a
+negative maximum means unlimited redeliveries.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from dledger.model import GroupConfig
 REASON_LENGTH_MAX: Final = 512
 HISTORY_COUNT_MAX: Final = 32
 FIRST_RETRY_LEVEL: Final = 3
-# What says, while a message waits, where it goes and when, but for the topic.
+# Space reserved for the properties that parking adds, excluding the target topic's name.
 PARKING_BYTES: Final = 80
 DELAY_PROPERTIES: Final = (
     Property.DELAY,
@@ -52,13 +51,13 @@ DELAY_PROPERTIES: Final = (
 
 
 class SendBack(NamedTuple):
-    """Where a failed message goes.
+    """The destination of a failed message.
 
     Attributes:
-        topic: The group's retry or dead-letter topic.
-        delay_level: How long it waits; 0 for a dead letter.
-        properties: To be stored with it.
-        reconsume_times: Failures so far, this one included.
+        topic: The consumer group's retry or dead-letter topic.
+        delay_level: The redelivery delay level, or 0 for a dead letter.
+        properties: The properties to store.
+        reconsume_times: The number of failures, including this one.
     """
 
     topic: str
@@ -68,7 +67,7 @@ class SendBack(NamedTuple):
 
     @property
     def is_dead(self) -> bool:
-        """Whether the group will not get it again."""
+        """Whether the message is dead-lettered."""
         return names.is_dead_letter_topic(self.topic)
 
 
@@ -81,17 +80,17 @@ def send_back(
     reason: str,
     now_ms: int,
 ) -> SendBack:
-    """Returns what becomes of a message that failed.
+    """Decide whether a failed message is redelivered or dead-lettered.
 
-    One whose properties leave no room for what must be noted to try it again is dead at once.
+    A message is dead-lettered immediately if the properties needed for redelivery do not fit.
 
     Args:
-        message: As the consumer got it; its properties as stored.
-        group: The consumer's group.
-        delay_level: Negative: dead at once. 0: the broker chooses. Otherwise: this one.
-        reconsume_max: The consumer's own maximum, None for the group's.
-        reason: Why it failed; may be empty.
-        now_ms: The present.
+        message: The failed message, with its properties as stored.
+        group: The consumer group.
+        delay_level: The delay level. If 0, the broker chooses. If negative, dead-letter now.
+        reconsume_max: The consumer's own redelivery limit, or None to use the group's.
+        reason: The reason for the failure; may be empty.
+        now_ms: The current time.
     """
     limit = group.retry_max if reconsume_max is None or reconsume_max < 0 else reconsume_max
     is_dead = delay_level < 0 or 0 <= limit <= message.reconsume_times
@@ -120,23 +119,21 @@ def send_back(
 def is_beyond_retries(
     group: GroupConfig, *, reconsume_times: int, reconsume_max: int | None
 ) -> bool:
-    """Says whether a message sent to the group's retry topic goes to the dead letters instead."""
+    """Return whether a message sent to the retry topic must be dead-lettered instead."""
     limit = group.retry_max if reconsume_max is None or reconsume_max < 0 else reconsume_max
     return 0 <= limit < reconsume_times
 
 
 def deliveries_max(group: GroupConfig, reconsume_times: Callable[[], int]) -> int | None:
-    """Returns how often a popped message is given out before it is dead, None without end.
+    """Return the delivery limit of a popped message, or None if it is unlimited.
 
-    Args:
-        group: Whose consumers get it.
-        reconsume_times: Returns how often it had failed when it was stored.
+    `reconsume_times` returns the number of failures recorded in the stored message.
     """
     return None if group.retry_max < 0 else max(1, group.retry_max + 1 - reconsume_times())
 
 
 def without_delay(properties: str) -> str:
-    """Returns a properties string without what would delay a dead letter."""
+    """Remove the delay properties from a properties string, for a dead letter."""
     named = decode_properties(properties.encode(errors="replace"))
     for name in DELAY_PROPERTIES:
         named.pop(name, None)
@@ -144,7 +141,7 @@ def without_delay(properties: str) -> str:
 
 
 def clean_reason(reason: str) -> str:
-    """Returns a reason that may stand in a property: printable, of bounded length."""
+    """Sanitize and truncate a failure reason for use as a property value."""
     text = reason.encode(errors="replace").decode()
     text = "".join(char if char.isprintable() else " " for char in text)
     return " ".join(text.split())[:REASON_LENGTH_MAX]

@@ -1,18 +1,19 @@
-"""Which messages wait, how long, and what they look like while they do and afterwards. Pure.
+"""Rules for parking and delivering delayed messages. No I/O.
 
-A message is delayed by one of these properties; a level wins over the others:
+One of these properties delays a message. DELAY takes precedence:
 
-    DELAY             a level from the table of the group's configuration; above the last: the last
+    DELAY             a configured delay level; values above the last level mean the last
     TIMER_DELAY_SEC   seconds from now
     TIMER_DELAY_MS    milliseconds from now
-    TIMER_DELIVER_MS  a time in ms since the epoch; in the past: at once
+    TIMER_DELIVER_MS  a time in ms since the epoch; a past time means no delay
 
-While it waits, REAL_TOPIC and REAL_QID say where it is going and TIMER_OUT_MS says when. All of it
-stays when the message is delivered, for consumers look at it; only a level has no TIMER_OUT_MS. So
-a message with one that is sent on is not delayed again by a time.
+A parked message has its target in REAL_TOPIC and REAL_QID, and its due time in TIMER_OUT_MS.
+Consumers read these properties, so they are kept on delivery, except that a message delayed by
+level loses TIMER_OUT_MS. If a message with TIMER_OUT_MS is sent again, its TIMER_ properties do not
+delay it a second time.
 
-Source: RocketMQ `HookUtils`, `ScheduleMessageService`, `TimerMessageStore`. We differ: times are
-exact to the millisecond instead of being rounded to a tick, and never early by part of one.
+Source: RocketMQ `HookUtils`, `ScheduleMessageService`, `TimerMessageStore`. Unlike in RocketMQ,
+times are exact to the millisecond rather than rounded to a tick, and delivery is never early.
 """
 
 from __future__ import annotations
@@ -48,12 +49,12 @@ _NUMBER = re.compile(r"-?[0-9]{1,18}")
 
 
 class Parking(NamedTuple):
-    """Where a message waits.
+    """The parking queue and due time of a delayed message.
 
     Attributes:
         topic, queue_id: The parking topic and its queue.
-        deliver_ms: When it is due.
-        properties: The properties to store while it waits.
+        deliver_ms: The due time.
+        properties: The properties to store with the parked message.
     """
 
     topic: str
@@ -63,28 +64,23 @@ class Parking(NamedTuple):
 
 
 class DelayRules:
-    """The rules of one broker group."""
+    """A broker group's delay levels and maximum delay."""
 
     def __init__(self, levels: Sequence[int], *, delay_max_ms: int) -> None:
-        """Prepares the rules.
-
-        Args:
-            levels: Delays of levels 1, 2, … in ms.
-            delay_max_ms: Longest delay that is not a level.
-        """
+        """`levels` holds the delays of levels 1, 2, … in ms; `delay_max_ms` limits all others."""
         self._levels = tuple(levels)
         self._delay_max_ms = delay_max_ms
 
     def plan(self, properties: str, *, topic: str, queue_id: int, now_ms: int) -> Parking | None:
-        """Returns where a message has to wait, None if it is to be stored at once.
+        """Return how to park a message, or None if it is not delayed.
 
         Args:
             properties: The properties string as sent.
-            topic, queue_id: Where the message is going.
-            now_ms: The present, cut to whole milliseconds.
+            topic, queue_id: The target queue.
+            now_ms: The current time, truncated to milliseconds.
 
         Raises:
-            MessageRejectedError: A delay is not a number, or too long.
+            MessageRejectedError: A delay is not a number or is too long.
         """
         if "DELAY" not in properties and "TIMER_DELIVER" not in properties:
             return None
@@ -114,7 +110,7 @@ class DelayRules:
     def plan_exactly(
         self, properties: dict[str, str], *, topic: str, queue_id: int, delay_ms: int, now_ms: int
     ) -> Parking:
-        """Returns where a message waits for a time in ms, or for the longest one there is."""
+        """Return how to park a message for `delay_ms`, capped at the maximum delay."""
         due_ms = _after(now_ms, min(delay_ms, self._delay_max_ms))
         return _park(properties, (topic, queue_id), (TIMER_TOPIC, 0), due_ms)
 
@@ -130,12 +126,12 @@ class DelayRules:
 
 
 def _after(now_ms: int, delay_ms: int) -> int:
-    """Returns when a delay has certainly passed: of the present, the rest was cut off."""
+    """Return the due time, adding 1 ms because `now_ms` was truncated."""
     return now_ms + 1 + delay_ms
 
 
 def is_delayed(raw: bytes) -> bool:
-    """Says whether a properties string asks for any delay at all."""
+    """Return whether encoded properties request a delay."""
     if b"DELAY" not in raw and b"TIMER_DELIVER" not in raw:
         return False
     named = decode_properties(raw)
@@ -171,7 +167,7 @@ def _number(named: dict[str, str], name: str) -> int | None:
 
 
 class Delivery(NamedTuple):
-    """A message whose time has come, and the queue it was meant for."""
+    """A due message and its target queue."""
 
     topic: str
     queue_id: int
@@ -179,9 +175,10 @@ class Delivery(NamedTuple):
     properties: dict[str, str]
 
     def encode(self, queue_id: int) -> EncodedMessage:
-        """Returns the message as it is stored in a queue.
+        """Encode the message for a queue of its target topic.
 
-        Birth, flags, body, reconsume times and what delayed it stay, as in RocketMQ.
+        As in RocketMQ, the born time and host, flags, body, reconsume count and delay properties
+        are kept.
         """
         store_ip, _, store_port = self.message.store_host.rpartition(":")
         return copy_of(
@@ -196,11 +193,11 @@ class Delivery(NamedTuple):
 
 
 def delivered(stored: bytes) -> Delivery:
-    """Returns what a parked message becomes.
+    """Decode a parked message for delivery.
 
     Raises:
-        InvalidParameterError: It does not say where to, or not properly.
-        RemoteProtocolError: It is no stored message.
+        InvalidParameterError: The target topic or queue is missing or invalid.
+        RemoteProtocolError: The bytes are not a stored message.
     """
     message = decode_stored(stored, decompress=False)
     named = decode_properties(stored_properties(stored))

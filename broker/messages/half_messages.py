@@ -1,4 +1,4 @@
-"""From a half message to the message it stands for, and to what its producer is asked. Pure."""
+"""Conversions between half messages, committed messages and transaction checks. No I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NUMBER_MAX = 10**9
 
 
 def is_half(sys_flag: int, properties: str) -> bool:
-    """Tells whether a send is one of a half message."""
+    """Return whether a sent message is a half message."""
     if sys_flag & TRANSACTION_BITS == _PREPARED:
         return True
     name = Property.TRANSACTION_PREPARED
@@ -35,27 +35,27 @@ def is_half(sys_flag: int, properties: str) -> bool:
 def half_properties(
     properties: str, *, topic: str, queue_id: int, producer_group: str, opener: str = ""
 ) -> tuple[str, str, float | None]:
-    """Returns the properties of a half message as sent by a client, completed.
+    """Add the broker's properties to those of a half message sent by a client.
 
-    `opener` is the client's user, if it has one.
+    `opener` is the name of the sending user, if there is one.
 
     Returns:
-        The properties; the producer group that may end the transaction; the seconds before the
-        producer may be asked, None if the message does not say.
+        The properties, the producer group that may end the transaction, and the seconds until the
+        first check (None if the message does not specify them).
 
     Raises:
-        MessageRejectedError: The immunity is not a number, or it is delayed as well.
+        MessageRejectedError: The immunity time is invalid, or the message is also delayed.
     """
     raw = properties.encode("utf-8", "replace")
     if is_delayed(raw):
-        # RocketMQ's Java client takes the level out unasked; its broker delays the half message
-        # itself, of which nothing ever comes to a consumer (apache/rocketmq #1540, #9923).
+        # RocketMQ's Java client silently removes the delay level. Its broker delays the half
+        # message itself, which then never reaches a consumer (apache/rocketmq #1540, #9923).
         raise MessageRejectedError("a transactional message cannot be delayed")
     values = decode_properties(raw)
     values[Property.REAL_TOPIC] = topic
     values[Property.REAL_QUEUE_ID] = str(queue_id)
     values[Property.TRANSACTION_PREPARED] = "true"
-    values[Property.OPENER] = opener  # in place of what the client may say
+    values[Property.OPENER] = opener  # never trust a value set by the client
     if not opener:
         del values[Property.OPENER]
     group = values.setdefault(Property.PRODUCER_GROUP, producer_group)
@@ -65,16 +65,18 @@ def half_properties(
     except ValueError:
         seconds = -2.0
     if seconds is not None and not (seconds == -1 or 0 <= seconds <= _NUMBER_MAX):
-        raise MessageRejectedError(f"{Property.CHECK_IMMUNITY_SECONDS} is {immunity!r}")
-    # -1 is how the original writes "as the broker is set up".
+        raise MessageRejectedError(
+            f"invalid {Property.CHECK_IMMUNITY_SECONDS} {immunity!r}: expected -1 to {_NUMBER_MAX}"
+        )
+    # In RocketMQ, -1 selects the broker's default.
     return encode_properties(values).decode(), group, None if seconds == -1 else seconds
 
 
 def real_place(half: ReceivedMessage) -> tuple[str, int]:
-    """Returns topic and queue id that a half message is meant for.
+    """Return the target topic and queue ID of a half message.
 
     Raises:
-        RemoteProtocolError: It does not say; it is not one that we stored.
+        RemoteProtocolError: They are missing, so the broker did not store this as a half message.
     """
     try:
         return half.properties[Property.REAL_TOPIC], int(half.properties[Property.REAL_QUEUE_ID])
@@ -83,19 +85,19 @@ def real_place(half: ReceivedMessage) -> tuple[str, int]:
 
 
 def decode_half(stored: memoryview) -> ReceivedMessage:
-    """Returns a half message; its body stays as stored."""
+    """Decode a half message without decompressing its body."""
     return decode_stored(stored, decompress=False)
 
 
 def committed(half: ReceivedMessage, queue_id: int, *, store_host: bytes) -> tuple[bytes, bytes]:
-    """Returns the message to store in place of a half message, and its properties."""
+    """Return the record and properties to store when a half message is committed."""
     place = real_place(half)[0], queue_id
     values = _without_half_names(half)
     return _rewritten(half, _COMMIT, half.physical_offset, store_host, values, place)
 
 
 def given_up(half: ReceivedMessage, topic: str, *, store_host: bytes) -> tuple[bytes, bytes]:
-    """Returns the message to store of a half message whose producer never answered."""
+    """Return the record and properties to store when a transaction is abandoned."""
     values = dict(half.properties)
     del values[Property.TRANSACTION_PREPARED]
     values.pop(Property.OPENER, None)
@@ -103,11 +105,9 @@ def given_up(half: ReceivedMessage, topic: str, *, store_host: bytes) -> tuple[b
 
 
 def question(half: ReceivedMessage, checks: int) -> bytes:
-    """Returns the body of a CHECK_TRANSACTION_STATE: the half message under its real name.
+    """Return a CHECK_TRANSACTION_STATE body: the half message under its target topic.
 
-    Args:
-        half: As stored.
-        checks: How often its producer was asked before.
+    `checks` is the number of earlier checks.
     """
     values = {**half.properties, Property.TRANSACTION_CHECK_TIMES: str(checks + 1)}
     values.pop(Property.OPENER, None)

@@ -1,12 +1,12 @@
-"""Topics with priorities: urgent messages overtake a backlog. Pure.
+"""Priority topics, in which urgent messages overtake a backlog. No I/O.
 
-A topic has them by its attribute `message.type=PRIORITY`. There the priority is the queue: 0, the
-least urgent, is queue 0, and what is higher than the last queue goes there. Pops take from the
-highest queue that has something, and so what comes again keeps its priority. Who pulls, or pops in
-order, goes by queues as everywhere.
+The topic attribute `message.type=PRIORITY` enables priorities. A message's priority is its queue
+ID: 0 is the least urgent, and priorities above the last queue go to the last queue. Pops take from
+the highest non-empty queue, so a redelivered message keeps its priority. Pulls and ordered pops
+ignore priorities.
 
-So that a steady stream of urgent messages does not hold up the others for ever, a group's attribute
-`priority.factor` says in how many of 100 pops priorities count; in the rest, all queues take turns.
+To prevent starvation, the consumer group attribute `priority.factor` sets the percentage of pops
+that follow priorities. The other pops visit the queues round robin.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ _NAME: Final = Property.PRIORITY.encode()
 
 
 def has_priorities(topic: TopicConfig) -> bool:
-    """Whether a topic's messages have priorities."""
+    """Return whether a topic is a priority topic."""
     return topic.attributes.get(TYPE_ATTRIBUTE, "").upper() == "PRIORITY"
 
 
 def queue_of_priority(topic: TopicConfig, properties: str, batch: bytes = b"") -> int:
-    """Returns the queue of a message, or of a batch, in a topic with priorities.
+    """Return the queue for a message or batch in a priority topic.
 
     Args:
-        topic: The topic.
-        properties: The message's, or those that all messages of the batch have.
-        batch: The messages of a batch; they go to one queue.
+        topic: The priority topic.
+        properties: The message's properties, or those shared by the batch.
+        batch: The encoded messages of a batch, which all go to one queue.
 
     Raises:
-        InvalidParameterError: A priority is no number from 0, or those of a batch differ.
-        MessageRejectedError: The batch is torn.
+        InvalidParameterError: A priority is invalid, or the priorities in a batch differ.
+        MessageRejectedError: The batch is malformed.
     """
     own = properties.encode(errors="replace")
     if not batch:
@@ -56,31 +56,31 @@ def _queue(topic: TopicConfig, properties: bytes) -> int:
         return 0
     if not raw.isdigit() or len(raw) > 10:
         text = raw[:20].decode(errors="replace")
-        raise InvalidParameterError(f"priority {text!r} is no number from 0 to 2147483647")
+        raise InvalidParameterError(f"invalid priority {text!r}: expected 0 to 2147483647")
     return min(int(raw), max(1, topic.write_queue_count) - 1)
 
 
 def priority_counts(group: GroupConfig | None, turn: int) -> bool:
-    """Whether a pop in a topic with priorities goes by them, rather than by the queues' turn.
+    """Return whether a pop follows priorities rather than round robin.
 
     Args:
-        group: Who pops, if it is known.
-        turn: How many pops there were before.
+        group: The consumer group, if known.
+        pop_count: The number of earlier pops.
     """
     return turn % FACTOR_MAX < _factor(group)
 
 
 def check_factor(attributes: Mapping[str, str]) -> None:
-    """Checks a group's attribute.
+    """Validate a consumer group's `priority.factor` attribute.
 
     Raises:
-        InvalidParameterError: It is no number from 0 to 100.
+        InvalidParameterError: The value is not a number from 0 to 100.
     """
     text = attributes.get(FACTOR_ATTRIBUTE, "0")
     if not (text.isascii() and text.isdigit() and len(text) <= 3 and int(text) <= FACTOR_MAX):
-        raise InvalidParameterError(f"{FACTOR_ATTRIBUTE} must lie in 0..{FACTOR_MAX}")
+        raise InvalidParameterError(f"{FACTOR_ATTRIBUTE} must be from 0 to {FACTOR_MAX}")
 
 
 def _factor(group: GroupConfig | None) -> int:
     text = "" if group is None else group.attributes.get(FACTOR_ATTRIBUTE, "")
-    return int(text) if text.isascii() and text.isdigit() else FACTOR_MAX  # or of an older release
+    return int(text) if text.isascii() and text.isdigit() else FACTOR_MAX  # unset or invalid

@@ -1,6 +1,6 @@
-"""What the log makes of the state: commands and each feature's tables. The same on all replicas.
+"""The replicated state machine: log commands and the tables that they change.
 
-Each feature has its commands and its rows in one module: `queue_locks`, `pop_rows`,
-`transaction_rows`, `access_changes` and so on. The requests that propose them are answered in the
-folder of the feature.
+Everything applied here is deterministic and identical on all replicas. Each feature has modules for
+its commands and rows, such as `queue_locks`, `pop_table` and `transaction_table`. The handlers that
+propose the commands are in the feature's own package.
 """

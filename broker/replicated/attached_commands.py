@@ -1,20 +1,20 @@
-"""Messages with riders: what must become true together with the storing of a message.
+"""Attached commands: state changes that are atomic with storing a request's messages.
 
-A rider is a small record that rides in the same log entry as the messages of one request, learns
-where they were stored, and is applied in the same transaction: so "the message is stored" and "its
-transaction has ended", say, cannot come apart.
+An attached command is a small record in the same log entry as the messages. It is given their
+location and is applied in the same transaction. For example, a committed message cannot be stored
+without its transaction also ending. The entry's type is MESSAGES_WITH_RIDERS:
 
     offset  size  field
     0       1     type 0x32
     1       1     version 1
-    2       2     rider count
-    4       4     riders' bytes B
-    8       B     riders: kind u8, payload length u16, queue offset u64 and physical offset u64 of
-                  the request's first message, its size u32, topic id u32, time in ms u64,
+    2       2     number of attached commands
+    4       4     their total size B
+    8       B     attached commands: kind u8, payload length u16; of the request's first message:
+                  queue offset u64, physical offset u64, size u32; topic id u32, time in ms u64,
                   payload
-    8+B           a whole MESSAGES command
+    8+B           a complete MESSAGES command
 
-A rider whose messages were not stored, because their topic had been deleted before, is void.
+An attached command is skipped if its messages are not stored because their topic was deleted.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Rider(NamedTuple):
-    """What rides with the messages of a request.
+    """A state change to apply atomically with the messages of a request.
 
     Attributes:
-        kind: Whose it is and what it says; see `features`.
-        payload: What its owner needs to apply it.
+        kind: Selects the feature and operation; see `state_machine.apply_attached`.
+        payload: Feature-specific arguments.
     """
 
     kind: int
@@ -49,38 +49,42 @@ class Rider(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Bytes in the command."""
+        """The encoded size."""
         return RIDER.size + len(self.payload)
 
 
 class Boarded(NamedTuple):
-    """A rider as read back from a command."""
+    """A decoded attached command, with the location of its request's first message."""
 
     kind: int
     queue_offset: int
     physical_offset: int
     size_bytes: int
     topic_id: int
-    time_ms: int  # the group clock; before level 2 the store timestamp
+    time_ms: int  # group clock; the store timestamp before feature level 2
     payload: bytes
 
 
 def prefix_bytes(riders: Sequence[tuple[Rider, Part, int]]) -> int:
-    """Returns the size of everything before the MESSAGES command."""
+    """Return the size of the prefix that precedes the MESSAGES command."""
     return HEAD.size + sum(rider.size_bytes for rider, _, _ in riders)
 
 
 def encode_prefix(riders: Sequence[tuple[Rider, Part, int]], time_ms: int) -> bytes:
-    """Returns everything before the MESSAGES command, whose offsets have been given.
+    """Encode the prefix that precedes the MESSAGES command, whose offsets must be assigned.
 
     Args:
-        riders: Each with the part it rides with and that part's topic id.
+        attachments: Each attached command with its `Part` and that part's topic ID.
         time_ms: The group clock.
     """
     type_, size = CommandType.MESSAGES_WITH_RIDERS, prefix_bytes(riders) - 8
     pieces = [HEAD.pack(type_, VERSION, len(riders), size)]
     for rider, part, topic_id in riders:
-        invariant(len(rider.payload) <= PAYLOAD_BYTES_MAX, "rider too large", kind=rider.kind)
+        invariant(
+            len(rider.payload) <= PAYLOAD_BYTES_MAX,
+            "attached command is too large",
+            kind=rider.kind,
+        )
         pieces.append(
             RIDER.pack(
                 rider.kind,
@@ -97,10 +101,10 @@ def encode_prefix(riders: Sequence[tuple[Rider, Part, int]], time_ms: int) -> by
 
 
 def decode_riders(body: Buffer) -> tuple[list[Boarded], memoryview]:
-    """Returns the riders of a command, and its MESSAGES command.
+    """Split an entry into its attached commands and its MESSAGES command.
 
     Raises:
-        InvariantError: It is malformed or of an unknown version.
+        InvariantError: The entry is malformed or has an unknown version.
     """
     view = memoryview(body)
     if len(view) < HEAD.size:
@@ -113,7 +117,9 @@ def decode_riders(body: Buffer) -> tuple[list[Boarded], memoryview]:
     at = HEAD.size
     for _ in range(count):
         if at + RIDER.size > stop:
-            raise InvariantError("malformed MESSAGES_WITH_RIDERS command: rider")
+            raise InvariantError(
+                "malformed MESSAGES_WITH_RIDERS command: truncated attached command"
+            )
         kind, length, queue_offset, physical, size_bytes, topic_id, time_ms = RIDER.unpack_from(
             view, at
         )
@@ -122,5 +128,5 @@ def decode_riders(body: Buffer) -> tuple[list[Boarded], memoryview]:
         at += length
         riders.append(Boarded(kind, queue_offset, physical, size_bytes, topic_id, time_ms, payload))
     if at != stop:
-        raise InvariantError("malformed MESSAGES_WITH_RIDERS command: riders' bytes")
+        raise InvariantError("malformed MESSAGES_WITH_RIDERS command: size of attached commands")
     return riders, view[stop:]

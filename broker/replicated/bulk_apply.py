@@ -1,9 +1,9 @@
-"""Entries of one message each, applied many at a time.
+"""Bulk application of log entries that contain one message each.
 
-A producer that waits for each answer makes an entry of every message, and after a reboot there may
-be millions of them to apply again before a leader serves. What such an entry writes stands at fixed
-places in it, so a stretch of them is read in one pass and given to the batch queue by queue. The
-outcome is that of applying each by itself.
+A producer that waits for each response creates one entry per message. After a reboot, millions of
+such entries may have to be replayed before a leader serves. Their fields are at fixed positions, so
+a sequence of them is parsed in one pass and written queue by queue. The result is the same as
+applying each entry separately.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _HasBody(Protocol):
 
 
 class _Run:
-    """Units of one queue, and the offset behind them."""
+    """The ConsumeQueue units collected for one queue, and the next queue offset."""
 
     __slots__ = ("stop", "units")
 
@@ -70,22 +70,21 @@ def apply_lone_messages(
     index: int,
     effects: AppliedEffects,
 ) -> int:
-    """Applies entries of one message each, up to the first that is anything else.
+    """Apply single-message entries, stopping at the first entry of any other kind.
 
-    Also left to others is what has further effects, or none: messages that wait for their time,
-    those of topics that are gone.
+    Delayed messages and messages of deleted topics also stop the run. They need the general path.
 
     Args:
-        batch: What they do is added to it.
-        entries: Consecutive ones.
-        places: Which of them may be taken.
-        index: Log index of the first of these.
-        effects: Gets the queues written.
+        batch: Receives the writes.
+        entries: Consecutive log entries.
+        positions: The positions in `entries` that may be applied.
+        index: The log index of the entry at the first position.
+        effects: Receives the queues that were written.
 
     Returns:
-        How many were applied.
+        The number of entries applied.
 
-    Cost: about a microsecond an entry.
+    Cost: about a microsecond per entry.
     """
     runs: dict[bytes, _Run] = {}
     lanes: dict[bytes, list[LoneSend]] = {}
@@ -93,7 +92,7 @@ def apply_lone_messages(
     stored: list[bytes] = []
     head, key_bytes, limits = b"", 0, b""
     unpack, size = _LEAST.unpack_from, _LEAST.size
-    clock_ms = effects.clock_ms  # lanes get old by it, once there is one
+    clock_ms = effects.clock_ms  # producer state expires by the group clock, once it runs
     for body, at in _bodies(entries, places):
         if at + size > len(body):
             break
@@ -116,7 +115,7 @@ def apply_lone_messages(
         if send:
             if send[0] != limits:
                 if lanes:
-                    break  # the next ones have other limits
+                    break  # the following entries have different limits
                 limits = send[0]
             lane = lanes.get(send[1] + queue)
             if lane is None:
@@ -142,7 +141,7 @@ def apply_lone_messages(
 
 @lru_cache
 def _layout(head: bytes, key_bytes: int) -> Struct | None:
-    """Returns the layout of a command that begins like this; None if it is not one of these."""
+    """Return the layout of a single-message command with this head, or None for other heads."""
     if not keys.INDEX_KEY_BYTES_MIN <= key_bytes <= keys.INDEX_KEY_BYTES_MAX:
         return None
     if head == _PLAIN:
@@ -151,14 +150,14 @@ def _layout(head: bytes, key_bytes: int) -> Struct | None:
 
 
 def _bodies(entries: Sequence[_HasBody], places: range) -> Iterable[tuple[Buffer, int]]:
-    """Returns of each entry the bytes it lies in and where its body begins."""
+    """Return, for each entry, the buffer that contains it and the position of its body."""
     if isinstance(entries, StoredEntries):
         return entries.bodies(places.start, places.stop)
     return [(entries[place].body, 0) for place in places]
 
 
 def _goes_on(batch: WriteBatch, queue: bytes, offset: int) -> bool:
-    """Says whether a queue's next message has this offset, and nothing else has to be done."""
+    """Return whether `offset` is the next offset of a queue in an existing, non-parking topic."""
     topic_id, queue_id = keys.QUEUE_KEY.unpack(queue)
     return (
         batch.has_topic(topic_id)

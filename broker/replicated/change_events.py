@@ -1,4 +1,4 @@
-"""What applied entries have changed, for those who wait for it. Pure."""
+"""Results and effects of applied entries, as reported to the broker's services. No I/O."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import NamedTuple
 class MessagesApplied(NamedTuple):
     """Result of a MESSAGES command.
 
-    `missing_topic_ids` are the topics that had been deleted before: their messages were not
-    stored. Empty in the normal case.
+    `missing_topic_ids` lists topics that were deleted before the command was applied. Their
+    messages were not stored. It is normally empty.
     """
 
     missing_topic_ids: tuple[int, ...] = ()
@@ -18,21 +18,22 @@ class MessagesApplied(NamedTuple):
 
 @dataclass(slots=True)
 class AppliedEffects:
-    """What one call of `apply` has changed, for those who wait for it.
+    """The changes made by one call of `BrokerStateMachine.apply`.
 
     Attributes:
-        queues: (topic id, queue id) of every queue that got messages, and its new maximum offset.
-        topics: Names of topics created, changed or deleted.
-        groups: Names of groups created, changed or deleted.
-        offsets_stored: How many consumer offsets were stored.
-        runs: Of the newest entry: topic id, queue id and new maximum of each queue it wrote.
-        places: Of the newest entry: number and units of each queue it wrote.
-        checkpoint: Log index and digest of the newest checkpoint passed, if one was.
-        timers_due_ms: When the first of the timers that were added is due, None if none was.
-        resets: (topic id, queue id) of queues in which a group was moved.
-        clock_ms: What the group clock says, None before there is one.
-        group_ms: What it was set to, None if it was not.
-        settings: Whether settings or users of the group were changed.
+        queues: The new maximum offset of each queue that received messages, by (topic ID, queue
+            ID).
+        topics: Names of the topics created, changed or deleted.
+        groups: Names of the consumer groups created, changed or deleted.
+        offsets_stored: Number of consumer offsets stored.
+        runs: Topic ID, queue ID and new maximum offset of each queue that the latest entry wrote.
+        locations: Packed key and ConsumeQueue units of each queue that the latest entry wrote.
+        checkpoint: Log index and digest of the latest checkpoint passed, if any.
+        timers_due_ms: The earliest due time of the added timers, if any.
+        resets: (topic ID, queue ID) of the queues whose pending offset resets changed.
+        clock_ms: The current group clock, or None if it has not started.
+        group_ms: The value to which this call set the group clock, if it did.
+        settings: Whether replicated settings or users changed.
     """
 
     queues: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -49,5 +50,5 @@ class AppliedEffects:
     group_ms: int | None = None
 
     def clock_moved(self, now_ms: int) -> None:
-        """Notes what the group clock was set to."""
+        """Record the new value of the group clock."""
         self.clock_ms = self.group_ms = now_ms

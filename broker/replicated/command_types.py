@@ -1,15 +1,15 @@
-"""What the first byte of a log entry means."""
+"""The type byte at the start of each log entry."""
 
 from __future__ import annotations
 
 from enum import IntEnum
 from typing import Final
 
-RAFT_TYPES_END: Final = 0x10  # types below belong to Raft
+RAFT_TYPES_END: Final = 0x10  # lower types belong to Raft
 
 
 class CommandType(IntEnum):
-    """The first byte of a command. The modules of the records tell what each does."""
+    """The first byte of a command. Each command is documented with its record class."""
 
     MESSAGES = 0x10
     PUT_TOPIC = 0x11

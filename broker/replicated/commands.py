@@ -1,12 +1,11 @@
-"""The commands of the broker's state machine, as they stand in the log.
+"""Encoding and decoding of the state machine's commands.
 
-A command's first byte is its type, the second the version of its layout. What follows is a msgpack
-array of the fields of its record, which newer versions may extend at the end. Messages, alone or
-with what rides with them, and timers have layouts of their own: `messages_command`, `riders` and
-`timers_command`.
+The first byte of a command is its type, and the second is the version of its layout. A msgpack
+array of the record's fields follows; newer versions may append fields. Commands with messages or
+timers have their own layouts: see `messages_command`, `attached_commands` and `timer_commands`.
 
-Only our own leader writes commands, so one that cannot be decoded is a broken invariant and never
-skipped: skipping would let replicas differ.
+Only a leader writes commands, so an undecodable command is a broken invariant. It is never skipped,
+because the replicas would diverge.
 """
 
 from __future__ import annotations
@@ -71,12 +70,12 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def encode_entry(command: msgspec.Struct) -> bytes:
-    """Returns a command as it stands in the log."""
+    """Encode a command record as the body of a log entry."""
     return bytes((_RECORDS[type(command)], VERSION)) + _encoder.encode(command)
 
 
 def decode_entry(body: bytes | bytearray | memoryview) -> Any:
-    """Returns the record of a command.
+    """Decode the body of a log entry into a command record.
 
     Raises:
         InvariantError: The type or version is unknown, or the bytes are malformed.
@@ -91,7 +90,7 @@ def decode_entry(body: bytes | bytearray | memoryview) -> Any:
 
 
 def encode_put_topic(config: TopicConfig, *, only_create: bool = False) -> bytes:
-    """Returns a PUT_TOPIC command; the `topic_id` in `config` is ignored when it is applied.
+    """Encode a PUT_TOPIC command. `config.topic_id` is ignored when it is applied.
 
     Raises:
         InvalidParameterError: The name is empty or longer than 255 bytes.
@@ -101,19 +100,19 @@ def encode_put_topic(config: TopicConfig, *, only_create: bool = False) -> bytes
 
 
 def encode_delete_topic(name: str) -> bytes:
-    """Returns a DELETE_TOPIC command."""
+    """Encode a DELETE_TOPIC command."""
     _check_name("topic", name)
     return encode_entry(metadata_commands.DeleteTopic(name))
 
 
 def encode_put_group(config: GroupConfig, *, only_create: bool = False) -> bytes:
-    """Returns a PUT_GROUP command."""
+    """Encode a PUT_GROUP command."""
     _check_name("group", config.name)
     return encode_entry(metadata_commands.PutGroup(config, only_create))
 
 
 def encode_delete_group(name: str, *, delete_offsets: bool = True) -> bytes:
-    """Returns a DELETE_GROUP command."""
+    """Encode a DELETE_GROUP command."""
     _check_name("group", name)
     return encode_entry(metadata_commands.DeleteGroup(name, delete_offsets))
 
@@ -121,13 +120,13 @@ def encode_delete_group(name: str, *, delete_offsets: bool = True) -> bytes:
 def encode_commit_offsets(
     offsets: Iterable[ConsumerOffset | tuple[str, str, int, int]],
 ) -> bytes:
-    """Returns a COMMIT_OFFSETS command.
+    """Encode a COMMIT_OFFSETS command.
 
     Args:
-        offsets: (group, topic, queue id, queue offset), 1 to 10,000 of them.
+        offsets: 1 to 10,000 tuples of (consumer group, topic, queue ID, queue offset).
 
     Raises:
-        InvalidParameterError: A name, number or the count is out of range.
+        InvalidParameterError: A name, a number or the count is out of range.
     """
     items = [ConsumerOffset(*item) for item in offsets]
     if not 0 < len(items) <= OFFSETS_PER_COMMAND_MAX:
@@ -138,29 +137,33 @@ def encode_commit_offsets(
         _check_name("group", group)
         _check_name("topic", topic)
         if not 0 <= queue_id <= QUEUE_ID_MAX:
-            raise InvalidParameterError(f"queue id {queue_id} is out of range")
+            raise InvalidParameterError(
+                f"queue id {queue_id} is out of range: expected 0 to {QUEUE_ID_MAX}"
+            )
         if not 0 <= queue_offset <= QUEUE_OFFSET_MAX:
-            raise InvalidParameterError(f"queue offset {queue_offset} is out of range")
+            raise InvalidParameterError(
+                f"queue offset {queue_offset} is out of range: expected 0 to {QUEUE_OFFSET_MAX}"
+            )
     return encode_entry(metadata_commands.CommitOffsets([*items]))
 
 
 def encode_trim_queues(minimums: Sequence[tuple[int, int, int]]) -> bytes:
-    """Returns a TRIM_QUEUES command of (topic id, queue id, minimum)."""
+    """Encode a TRIM_QUEUES command from (topic ID, queue ID, minimum offset) tuples."""
     return encode_entry(metadata_commands.TrimQueues(list(minimums)))
 
 
 def encode_trim_log(physical_offset: int) -> bytes:
-    """Returns a TRIM_LOG command."""
+    """Encode a TRIM_LOG command."""
     return encode_entry(metadata_commands.TrimLog(physical_offset))
 
 
 def encode_digest(index: int, digest: bytes) -> bytes:
-    """Returns a DIGEST command."""
+    """Encode a DIGEST command."""
     return encode_entry(metadata_commands.CheckDigest(index, digest))
 
 
 def encode_raise_level(level: int) -> bytes:
-    """Returns a RAISE_LEVEL command."""
+    """Encode a RAISE_LEVEL command."""
     return encode_entry(metadata_commands.RaiseLevel(level))
 
 

@@ -1,8 +1,8 @@
-"""The digest of everything that was applied, by which replicas find out that their states differ.
+"""The running digest of applied entries, by which replicas detect divergence.
 
-It takes in what each entry did (offsets of queues, ids of topics, refusals). That follows from the
-state before, so a state that differs shows itself soon. Replicas compare it at checkpoints, and so
-it must not depend on how many entries are applied at a time.
+The digest covers the effects of each entry: queue offsets, topic IDs and rejections. These depend
+on the previous state, so a diverged state soon changes the digest. Replicas compare digests at
+checkpoints, so the digest must not depend on how entries are batched when they are applied.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ Buffer = bytes | bytearray | memoryview
 
 
 def after_messages(digest: bytes, places: Iterable[Buffer]) -> bytes:
-    """Returns the digest after messages were stored, all of them.
+    """Return the digest after a MESSAGES command whose messages were all stored.
 
-    Their places, one after the other, have a CRC-32 that goes on from command to command in the
-    digest's last bytes. From `Level.SECOND_RELEASE` on; before, each command was hashed.
+    The last four bytes of the digest are a running CRC-32 of the messages' locations. Before
+    `Level.SECOND_RELEASE`, these commands were hashed like any other.
 
     Args:
-        digest: After all that was applied before.
-        places: Of each queue's messages, the topic id and queue id, then the units.
+        digest: The digest before the command.
+        locations: For each queue, the packed topic ID and queue ID, followed by the units.
     """
     value = crc32(b"".join(places), int.from_bytes(digest[-4:], "big"))
     return digest[:-4] + value.to_bytes(4, "big")
@@ -36,21 +36,16 @@ def after_messages(digest: bytes, places: Iterable[Buffer]) -> bytes:
 def after_entry(
     digest: bytes, index: int, term: int, result: object, effects: AppliedEffects
 ) -> bytes:
-    """Returns the digest after any other entry.
+    """Return the digest after an entry that `after_messages` does not cover.
 
-    Args:
-        digest: After all that was applied before.
-        index: Of the entry.
-        term: Likewise.
-        result: What applying it gave.
-        effects: What it did to queues is in `runs`.
+    The hash includes the entry's index and term, its result, and `effects.runs`.
     """
     done = repr((index, term, _summary(result), effects.runs)).encode()
     return hashlib.blake2b(digest + done, digest_size=keys.DIGEST_BYTES).digest()
 
 
 def _summary(result: object) -> object:
-    """Returns what of a result goes into the digest: nothing that a newer version may extend."""
+    """Return the hashed part of a result, excluding fields that a newer version may add."""
     if isinstance(result, TopicConfig):
         return result.topic_id
     if isinstance(result, MessagesApplied):

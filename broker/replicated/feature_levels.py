@@ -1,15 +1,15 @@
-"""Levels: what commands mean, as long as programs of different versions share a group.
+"""Feature levels, which keep the state machine deterministic during rolling upgrades.
 
-All replicas must make the same of an entry, also while a group is upgraded one replica after the
-other. So whatever changes what applying does (another effect or result, a new command, a new field
-that has an effect) belongs to a new level. Replicas say in the hello of their Raft connections up
-to which level they understand entries; once all do, the leader raises the group's level by an
-entry. Until then, and for the entries before it, the old meaning holds:
+All replicas must apply an entry identically, even while they run different versions. Any change to
+applying (a different effect or result, a new command, a new field with an effect) therefore belongs
+to a new level. Each replica announces its highest supported level in the Raft handshake. Once all
+support a level, the leader raises the broker group's level with a log entry. Earlier entries keep
+their old meaning:
 
     if batch.level >= Level.NAME: ...   # while applying
-    if store.level >= Level.NAME: ...   # before proposing what only that level knows
+    if store.level >= Level.NAME: ...   # before proposing a command that requires the level
 
-A level never goes back: an older program stops at a state or an entry that it does not understand.
+The level never decreases. An older version stops at a state or entry that it does not support.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dledger.errors import StoreError
 
 
 class Level(IntEnum):
-    """What came with each level."""
+    """The feature levels, named after the releases that introduced them."""
 
     FIRST_RELEASE = 0
     SECOND_RELEASE = 1
@@ -32,7 +32,7 @@ NEWEST: Final = max(Level)
 
 
 def check_level(level: int) -> None:
-    """Raises StoreError if this program is too old for a level."""
+    """Raise `StoreError` if this version does not support a feature level."""
     if level > NEWEST:
         raise StoreError(
             f"the group has reached level {level}, this program knows {NEWEST:d}: "

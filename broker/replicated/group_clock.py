@@ -1,24 +1,25 @@
-"""How much time a group has seen pass: by this things get old, not by wall clocks.
+"""The group clock: replicated elapsed time, used for expiry instead of wall clocks.
 
-A wall clock may be days off after a boot and be set right later. What it decided to delete would be
-gone. So the group has a clock of its own, the *group clock*: within a term it runs with the
-leader's monotonic clock, travels in commands, and each moves it on in the state. Whoever follows
-counts on from there, so the time of an election counts as well. Time in which no leader serves does
-not: nobody could use what would get old.
+A wall clock can be days off after a boot, and data deleted because of it would be lost for good.
+Each broker group therefore has its own clock. Within a term, it advances with the leader's
+monotonic clock. Commands carry its value, and applying them advances the stored value. Followers
+extrapolate from that value, so the time of an election counts. A longer outage does not count,
+because consumers could not read the data during it.
 
-Times that older programs have stored are of wall clocks. So it begins with the stamp of the newest
-message, whatever the wall clock says at that moment; in a new group, with the wall clock. From then
-on it is compared only with itself.
+Older versions stored wall clock times. The group clock therefore starts at the store timestamp of
+the newest message, or at the wall clock if there is none. After that it is compared only with
+itself.
 
 Rows in `group_time`:
 
     "c"                        the group clock, u64 in ms
-    "m", physical offset u64   the group clock when the log up to there was complete, u64 in ms
-    "n"                        the highest of these offsets, u64
-    "f"                        the first of them, u64: when what lies before it was stored is
-                               known only by the stamps of the messages
+    "m", physical offset u64   a mark: the group clock when the log was complete up to the offset,
+                               u64 in ms
+    "n"                        the offset of the newest mark, u64
+    "f"                        the offset of the first mark, u64; earlier data can be dated only by
+                               the timestamps of its messages
 
-Since `Level.THIRD_RELEASE`.
+Requires `Level.THIRD_RELEASE`.
 """
 
 from __future__ import annotations
@@ -40,19 +41,19 @@ _NEWEST_MARK: Final = b"n"
 _FIRST_MARK: Final = b"f"
 _NUMBER: Final = Struct(">Q")
 _DROPPED_MAX: Final = 16
-# An idle leader says the time once a minute; what is longer was no election.
+# An idle leader replicates the time once a minute. A longer gap is an outage, not an election.
 UNSAID_MAX_MS: Final = 120_000
 
 _U62 = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class TimeSeen(msgspec.Struct, frozen=True, array_like=True):
-    """Moves the group clock on. Result: None.
+    """Command that advances the group clock. Result: None.
 
     Attributes:
-        now_ms: The group clock.
-        complete: The log before this physical offset is complete.
-        gone: What lies before this physical offset is gone; so are its marks.
+        now_ms: The leader's reading of the group clock.
+        complete: The log is complete up to this physical offset.
+        gone: The log before this physical offset is deleted, so its marks can be dropped.
     """
 
     now_ms: _U62
@@ -61,7 +62,7 @@ class TimeSeen(msgspec.Struct, frozen=True, array_like=True):
 
 
 def apply_time(rows: RowChanges, command: TimeSeen) -> None:
-    """Moves the clock on, and marks how far the log is complete."""
+    """Advance the clock, mark the complete part of the log, and drop obsolete marks."""
     now_ms = move_on(rows, command.now_ms)
     newest = _number(rows, _NEWEST_MARK)
     if newest is None:
@@ -77,7 +78,7 @@ def apply_time(rows: RowChanges, command: TimeSeen) -> None:
 
 
 def move_on(rows: RowChanges, now_ms: int) -> int:
-    """Moves the clock on to a leader's reading, never back; returns what it says then."""
+    """Advance the stored clock to `now_ms`, never backwards, and return its value."""
     held = clock_ms(rows)
     if held is not None and held >= now_ms:
         return held
@@ -86,26 +87,26 @@ def move_on(rows: RowChanges, now_ms: int) -> int:
 
 
 def clock_ms(rows: RowReader | RowChanges) -> int | None:
-    """Returns the group clock as the state has it, None if it has never run."""
+    """Return the stored group clock, or None if it has not started."""
     return _number(rows, _CLOCK)
 
 
 def first_mark(rows: RowReader) -> tuple[int, int]:
-    """Returns the physical offset before which marks say too little, and when it was marked."""
+    """Return the physical offset and time of the first mark."""
     offset = _number(rows, _FIRST_MARK) or 0
     return offset, complete_since(rows, offset) or 0
 
 
 def newest_mark(rows: RowReader) -> int:
-    """Returns up to which physical offset the log is marked as complete; -1 for nowhere."""
+    """Return the physical offset of the newest mark, or -1 if there is none."""
     offset = _number(rows, _NEWEST_MARK)
     return -1 if offset is None else offset
 
 
 def complete_since(rows: RowReader, physical_offset: int) -> int | None:
-    """Returns since when, by the group clock, the log up to there is complete for certain.
+    """Return the group clock time by which the log was complete up to a physical offset.
 
-    None: for no certain time.
+    Return None if no mark covers the offset yet.
     """
     start = _MARK + _NUMBER.pack(physical_offset)
     found = rows.scan(GROUP_TIME, _MARK, start=start, limit=1)
@@ -118,9 +119,9 @@ def _number(rows: RowReader | RowChanges, key: bytes) -> int | None:
 
 
 class GroupClock:
-    """A replica's reading of the group clock. Satisfies `RaftListener`.
+    """A replica's reading of the group clock. Implements `RaftListener`.
 
-    Until the group has reached the level, it is the wall clock.
+    Below `Level.THIRD_RELEASE`, it reads the wall clock.
     """
 
     def __init__(
@@ -129,22 +130,22 @@ class GroupClock:
         clock: Clock,
         newest_stamp: Callable[[], int | None] = lambda: None,
     ) -> None:
-        """`newest_stamp` looks up when the newest message was stored, None without one."""
+        """`newest_stamp` returns the store timestamp of the newest message, if there is one."""
         self._newest_stamp = newest_stamp
         self._store = store
         self._clock = clock
         self._serves = False
-        # What it said, and when by this replica's monotonic clock.
+        # The last known value, and the local monotonic time at which it was taken.
         self._read: tuple[int, float] | None = None
         store.rows.on_replaced(self._state_replaced)
 
     @property
     def runs(self) -> bool:
-        """Whether the group has one."""
+        """Whether the feature level is high enough for the group clock."""
         return self._store.level >= Level.THIRD_RELEASE
 
     def now_ms(self) -> int:
-        """Returns the group clock; meaningful while this replica serves as leader."""
+        """Return the group clock. The value is meaningful only on the serving leader."""
         if not self.runs:
             return self._clock.wall_ms()
         if self._read is None:
@@ -154,16 +155,16 @@ class GroupClock:
         return self._extrapolated()
 
     def stamp_ms(self) -> int:
-        """Returns the group clock as commands have it: 0 before there is one."""
+        """Return the value to put in commands: the group clock, or 0 if it is not in use."""
         return self.now_ms() if self.runs else 0
 
     def applied(self, now_ms: int) -> None:
-        """Takes note of what an entry has set the clock to."""
+        """Adopt the value set by an applied entry, unless this replica is the leader."""
         if not self._serves:
             self._take(now_ms)
 
     def on_serving(self, term: int) -> None:
-        """Goes on from what this replica has seen, and never from less than the state says."""
+        """Resume from the extrapolated value, but never from less than the stored value."""
         self._serves = True
         held = clock_ms(self._store.rows)
         if held is not None:
@@ -171,11 +172,11 @@ class GroupClock:
             self._take(max(held, min(seen, held + UNSAID_MAX_MS)))
 
     def on_stopped_serving(self) -> None:
-        """Follows the next leader's."""
+        """Follow the next leader's readings from now on."""
         self._serves = False
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def _state_replaced(self) -> None:
         held = clock_ms(self._store.rows)

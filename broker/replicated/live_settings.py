@@ -1,10 +1,10 @@
-"""Settings that can be changed while the broker runs (UPDATE_BROKER_CONFIG).
+"""Settings that UPDATE_BROKER_CONFIG can change while the broker runs.
 
-There are two kinds. What concerns one replica is changed in its memory and lasts until it stops.
-What must be the same in the whole group is a log entry and a row of the state: it holds on every
-replica, through fail-over and restarts, before `broker.toml`, until it is set to `default`.
+A replica-scoped setting is changed in memory and lasts until the replica stops. A group-scoped
+setting is replicated: it applies to every replica, survives failover and restarts, and overrides
+`broker.toml` until it is set to `default`.
 
-Row in `settings`: name -> value, as texts.
+Row in `settings`: name -> value, both as text.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ _Text = Annotated[str, msgspec.Meta(min_length=1, max_length=_TEXT_MAX)]
 
 
 class Scope(Enum):
-    """Whom a setting concerns."""
+    """The scope of a live setting."""
 
     REPLICA = "this replica, until it stops"
     GROUP = "the group, replicated"
 
 
-# Only what is looked at anew each time it is used can be changed.
+# A setting can be listed here only if the code rereads it at every use.
 CHANGEABLE: Final[Mapping[str, Scope]] = MappingProxyType(
     {
         "log_level": Scope.REPLICA,
@@ -58,13 +58,13 @@ CHANGEABLE: Final[Mapping[str, Scope]] = MappingProxyType(
 
 
 class PutSettings(msgspec.Struct, frozen=True, array_like=True):
-    """Sets settings of the group; `default` removes one. Result: how many changed."""
+    """Command that sets group-scoped settings; `default` removes one. Result: number changed."""
 
     values: list[tuple[_Text, _Text]]
 
 
 def apply_settings(rows: RowChanges, command: PutSettings) -> int:
-    """Applies a `PutSettings`; deterministic."""
+    """Apply `PutSettings` and return the number of settings changed."""
     changed = 0
     for name, value in command.values:
         key = name.encode()
@@ -81,7 +81,7 @@ def apply_settings(rows: RowChanges, command: PutSettings) -> int:
 
 
 class LiveSettings:
-    """What holds on this replica: its file, what the group has set, what was set here."""
+    """The effective settings: the file, overridden by replicated and then by local changes."""
 
     def __init__(self, base: BrokerConfig, rows: RowReader) -> None:
         self._base = base
@@ -89,26 +89,23 @@ class LiveSettings:
         self._local: dict[str, str] = {}
 
     def current(self) -> BrokerConfig:
-        """Returns the settings as they hold now."""
+        """Return the effective configuration."""
         config = self._base
         stored = {key.decode(): value.decode() for key, value in self._rows.scan(SETTINGS, b"")}
         for name, value in {**stored, **self._local}.items():
             try:
                 config = change_config(config, {name: value})
             except ConfigError as error:
-                # Stored by a program of another version: better the file's value than none.
-                logger.warning("a changed setting is ignored: %s", error)
+                # Another version stored this value. Fall back to the file's value.
+                logger.warning("ignoring an invalid live setting: %s", error)
         return config
 
     def check(self, changes: Mapping[str, str]) -> Scope:
-        """Checks that settings can be changed like that, together.
-
-        Returns:
-            Whom they concern.
+        """Validate a set of changes and return their common scope.
 
         Raises:
-            InvalidParameterError: One cannot be changed, has a bad value, or they are not of one
-                kind; nothing was changed.
+            InvalidParameterError: A setting is not changeable, a value is invalid, or the changes
+                are empty or have different scopes.
         """
         scopes: set[Scope] = set()
         for name, value in changes.items():
@@ -122,7 +119,7 @@ class LiveSettings:
                 raise InvalidParameterError(f"{name} must have 1 to {_TEXT_MAX} characters")
             scopes.add(scope)
         if len(scopes) != 1:
-            text = "give at least one setting, and those of a replica apart from those of the group"
+            text = "give at least one setting, and do not mix replica and broker group settings"
             raise InvalidParameterError(text)
         values = {name: value for name, value in changes.items() if value != DEFAULT}
         try:
@@ -132,7 +129,7 @@ class LiveSettings:
         return scopes.pop()
 
     def set_here(self, changes: Mapping[str, str]) -> None:
-        """Changes checked settings of this replica."""
+        """Apply validated changes to replica-scoped settings."""
         for name, value in changes.items():
             if value == DEFAULT:
                 self._local.pop(name, None)
@@ -141,10 +138,10 @@ class LiveSettings:
 
 
 def parse_properties(text: str) -> dict[str, str]:
-    """Returns the `name=value` lines of a text in Java's properties form.
+    """Parse `name=value` lines in the Java properties format.
 
     Raises:
-        InvalidParameterError: A line has another form.
+        InvalidParameterError: A line is malformed.
     """
     found: dict[str, str] = {}
     for line in text.splitlines():

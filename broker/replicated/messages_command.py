@@ -1,8 +1,8 @@
-"""The MESSAGES command: many stored messages of many queues in one log entry.
+"""The MESSAGES command, which stores messages for any number of queues in one log entry.
 
-Beside the messages it carries what applying it writes, packed ready for the store: ConsumeQueue
-units and key index records. The leader builds them once; every replica copies them into LMDB
-without looking at a message. All integers are big-endian.
+Besides the messages, the command contains their ConsumeQueue units and key index records in the
+store's format. The leader builds them once, and every replica copies them into LMDB without parsing
+a message. All integers are big-endian.
 
     offset  size  field
     0       1     type 0x10
@@ -16,15 +16,16 @@ without looking at a message. All integers are big-endian.
     ...     20*N  ConsumeQueue units: physical offset i64, size i32, tag hash i64; run after run
     ...           key groups: key length u16, record count u32, then the records:
                   index key (see store.state.keys), store timestamp u64
-    ...     16    version 2 only: send count u32, the leader's limits of the table of lanes
-                  (see store.state.producer_state): lanes u32, idle seconds u32, batches u16; u16 0
+    ...     16    version 2 only: send count u32, then the leader's producer state limits
+                  (see store.state.producer_state): entries u32, idle seconds u32, batches u16; u16
+                  0
     ...     44*S  version 2 only: the sends: producer id u64, sequence u64, topic id u32,
                   queue id u32, first queue offset u64, message count u32,
                   physical offset of the first message u64
     ...           the messages in the order of the units, concatenated
 
-A run is a queue's share of the command: consecutive queue offsets. A send is one request of a
-producer that numbers its messages.
+A run is the command's messages for one queue, at consecutive offsets. A send is one request of an
+idempotent producer, which numbers its messages.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ SENDS_HEAD: Final = Struct(">IIIHH")
 SEND: Final = Struct(">QQIIQIQ")
 KEYS_INDEXED_MAX: Final = 128  # words of one message's KEYS that are indexed
 
-# Places in a stored message (RocketMQ's layout): queue offset and physical offset stand side by
-# side; the store timestamp comes after the host the message was born on, which may be IPv6.
+# Field positions in RocketMQ's stored message layout. The queue offset and physical offset are
+# adjacent. The store timestamp follows the born host, which may be IPv6.
 _OFFSETS_AT: Final = 20
 _OFFSETS: Final = Struct(">QQ")
 _SYS_FLAG_LOW_BYTE_AT: Final = 39
@@ -67,14 +68,14 @@ Buffer = bytes | bytearray | memoryview
 
 
 class EncodedMessage(msgspec.Struct, frozen=True):
-    """A stored message with its offsets still zero, and what is indexed of it.
+    """A message in stored format without its offsets, and the values to index.
 
     Attributes:
-        stored: The message in RocketMQ's stored layout. Queue offset, physical offset and store
-            timestamp in it are overwritten in the command.
-        tag_hash: Hash of the tag, 0 without one.
-        unique_key: The UNIQ_KEY property; empty if it is not to be indexed.
-        keys: The words of the KEYS property; the first 128 are indexed.
+        stored: The message in RocketMQ's stored layout. The command overwrites its queue offset,
+            physical offset and store timestamp.
+        tag_hash: Hash of the tag, or 0 if there is no tag.
+        unique_key: The UNIQ_KEY property, or empty to leave it unindexed.
+        keys: The words of the KEYS property. The first 128 are indexed.
     """
 
     stored: bytes | bytearray
@@ -87,9 +88,9 @@ Messages = Sequence[EncodedMessage] | MessageRun
 
 
 class SendIdentity(NamedTuple):
-    """By which a repeated request is known: its producer, and the number of its first message.
+    """The deduplication key of a request: producer ID and first sequence number.
 
-    A producer's messages to one queue are numbered without doubles, in the order it sends them.
+    A producer's sequence numbers for one queue are unique and increase in send order.
     """
 
     producer_id: int
@@ -97,16 +98,16 @@ class SendIdentity(NamedTuple):
 
 
 class Part:
-    """Messages of one request to one queue. After encoding: where they went.
+    """The messages of one request for one queue and, after encoding, their offsets.
 
     Attributes:
-        messages: At least one.
-        identity: Whose request it is, if its producer numbers its messages.
-        stored_bytes: Bytes of the messages.
-        size_bytes: Bytes of the messages, their units and their index records in a command.
-        key_lengths: Lengths of the index keys, without the physical offset.
-        first_queue_offset: Queue offset of the first; the others follow. -1 before encoding.
-        physical_offsets: One for each message, in order. Empty before encoding.
+        messages: At least one message.
+        identity: The deduplication key, if the producer is idempotent.
+        stored_bytes: Total size of the messages.
+        size_bytes: Size of the messages, units and index records in a command.
+        key_lengths: Lengths of the index keys, excluding the physical offset.
+        first_queue_offset: Queue offset of the first message; -1 before encoding.
+        physical_offsets: Physical offset of each message; empty before encoding.
     """
 
     __slots__ = (
@@ -131,7 +132,7 @@ class Part:
         self.identity = identity
         self.first_queue_offset = -1
         self.physical_offsets: list[int] = []
-        # (index key without the physical offset, number of the message)
+        # (index key without the physical offset, position of the message)
         self.stems: list[tuple[bytes, int]] = []
         if isinstance(messages, MessageRun):
             self.key_lengths = frozenset((messages.stem_bytes,))
@@ -153,20 +154,20 @@ class Part:
 
     @property
     def command_bytes(self) -> int:
-        """Size of a command with nothing but this part."""
+        """Size of a command that contains only this part."""
         sends_head = 0 if self.identity is None else SENDS_HEAD.size
         groups = len(self.key_lengths) * KEY_GROUP.size
         return HEAD.size + RUN.size + groups + sends_head + self.size_bytes
 
 
 class Singles:
-    """Single messages of many requests to many queues. After encoding: where each went.
+    """Single messages from many requests for many queues and, after encoding, their offsets.
 
     Attributes:
-        messages: In the order in which they came; at least one.
-        runs: The numbers of each queue's messages, by topic id and queue id.
-        stored_bytes, size_bytes, key_lengths: As of a `Part`.
-        queue_offsets, physical_offsets: Of each message.
+        messages: At least one message, in arrival order.
+        runs: The positions in `messages` of each queue's messages, by (topic ID, queue ID).
+        stored_bytes, size_bytes, key_lengths: As in `Part`.
+        queue_offsets, physical_offsets: The offsets of each message.
     """
 
     __slots__ = (
@@ -183,7 +184,7 @@ class Singles:
     def __init__(
         self, places: Sequence[tuple[int, int]], messages: Sequence[EncodedMessage]
     ) -> None:
-        """Makes it of the topic id and queue id of each message."""
+        """`queues` holds the (topic ID, queue ID) of each message."""
         self.messages = messages
         self.stems: list[tuple[bytes, int]] = []
         topic_ids = [topic_id for topic_id, _ in places]
@@ -208,30 +209,32 @@ def _index(
     messages: Sequence[EncodedMessage],
     stems: list[tuple[bytes, int]],
 ) -> int:
-    """Adds stems of index keys, with their messages' numbers; returns the messages' bytes."""
+    """Append the messages' index key stems to `stems`, and return the messages' total size."""
     stored_bytes = 0
     for number, (topic_id, message) in enumerate(zip(topic_ids, messages, strict=False)):
         size = len(message.stored)
         if size < _STORED_BYTES_MIN:
-            raise InvariantError(f"stored message of {size} bytes")
+            raise InvariantError(
+                f"stored message of {size} bytes is below the minimum of {_STORED_BYTES_MIN}"
+            )
         stored_bytes += size
         if message.unique_key:
             stems.append((keys.key_stem(topic_id, message.unique_key, unique=True), number))
         if message.keys:
-            # Without doubles, but in a fixed order: every run gives the same bytes.
+            # Remove duplicates but keep the order, so that the encoding is reproducible.
             words = dict.fromkeys(message.keys[:KEYS_INDEXED_MAX])
             stems += [(keys.key_stem(topic_id, w, unique=False), number) for w in words if w]
     return stored_bytes
 
 
-# Messages, and the numbers of those for one queue: of a part, all.
+# A set of messages and the positions of those for one queue. For a `Part`, that is all of them.
 _Share = tuple[Part | Singles, Sequence[int]]
 
 
 class MessagesBuilder:
-    """Collects messages and encodes them as one command.
+    """Builder that collects messages and encodes them as one MESSAGES command.
 
-    Invariant: `size_bytes` is the exact length of what `encode` will return.
+    Invariant: `size_bytes` is the exact length of the result of `encode`.
     """
 
     __slots__ = (
@@ -245,7 +248,7 @@ class MessagesBuilder:
     )
 
     def __init__(self, limits: LaneLimits | None = None) -> None:
-        """Makes an empty builder; `limits` go with the parts that have an identity."""
+        """`limits` is written into the command if any part has an identity."""
         self.size_bytes = HEAD.size
         self._limits = limits or LaneLimits()
         self._has_sends = False
@@ -255,12 +258,9 @@ class MessagesBuilder:
         self._key_lengths: frozenset[int] = frozenset()
 
     def add(self, topic_id: int, queue_id: int, part: Part) -> None:
-        """Adds messages at the end of a queue, behind those already added for it.
+        """Add a request's messages after those already added for the queue.
 
-        Args:
-            topic_id: The topic's number, with which the part was made.
-            queue_id: The queue.
-            part: The messages.
+        `topic_id` must be the ID with which `part` was created.
         """
         self._add_sizes(part)
         if part.identity is not None and not self._has_sends:
@@ -269,7 +269,7 @@ class MessagesBuilder:
         self._add_share((topic_id, queue_id), (part, range(len(part.messages))))
 
     def add_singles(self, singles: Singles) -> None:
-        """Adds single messages, each behind those already added for its queue."""
+        """Add single messages, each after those already added for its queue."""
         self._add_sizes(singles)
         self._singles.append(singles)
         for place, numbers in singles.runs.items():
@@ -297,19 +297,19 @@ class MessagesBuilder:
         store_timestamp_ms: int,
         take_offsets: Callable[[int, int, int], int],
     ) -> bytearray:
-        """Returns the command, with all offsets stamped into it and into the parts.
+        """Encode the command, writing the assigned offsets into it and into the parts.
 
         Args:
             body_offset: Physical offset of the command's first byte.
-            store_timestamp_ms: The leader's time.
-            take_offsets: (topic id, queue id, count) to the first of so many queue offsets.
+            store_timestamp_ms: The leader's wall clock time.
+            take_offsets: Reserves offsets for (topic ID, queue ID, count) and returns the first.
 
-        Cost: about a microsecond a message, and one copy of its bytes.
+        Cost: about a microsecond per message, and one copy of its bytes.
         """
         runs: list[bytes] = []
         sends: list[bytes] = []
         encoded = _Encoded(sorted(self._key_lengths), store_timestamp_ms)
-        # Messages stand at the end, after everything whose size is known by now.
+        # The messages come last, and the size of everything before them is known.
         position = body_offset + self.size_bytes - self._stored_bytes
         for (topic_id, queue_id), shares in self._runs.items():
             count = 0
@@ -336,7 +336,7 @@ class MessagesBuilder:
         command = bytearray().join(pieces)
         invariant(
             len(command) == self.size_bytes,
-            "MESSAGES command of another size than announced",
+            "MESSAGES command size differs from the announced size",
             size_bytes=len(command),
             announced=self.size_bytes,
         )
@@ -351,7 +351,7 @@ class MessagesBuilder:
         records: dict[int, list[bytes]],
         sends: list[bytes],
     ) -> list[Buffer]:
-        """Returns everything that stands before the messages, in order."""
+        """Return the pieces of the command that precede the messages, in order."""
         head = HEAD.pack(
             CommandType.MESSAGES,
             VERSION_WITH_SENDS if sends else VERSION,
@@ -363,7 +363,7 @@ class MessagesBuilder:
         )
         pieces: list[Buffer] = [head, *runs, *units]
         for length, group in records.items():
-            # In order, so that neighbours in the index follow one another.
+            # Sorted, so that adjacent index keys are written consecutively.
             group.sort()
             pieces.append(KEY_GROUP.pack(length + keys.PHYSICAL_OFFSET.size, len(group)))
             pieces.extend(group)
@@ -377,7 +377,7 @@ class MessagesBuilder:
 
 
 class _Encoded:
-    """Messages and their index as they stand in a command, part after part."""
+    """Accumulator of a command's messages, units and index records."""
 
     __slots__ = ("_stamps", "_time_ms", "pieces", "records", "units")
 
@@ -385,11 +385,11 @@ class _Encoded:
         self.units: list[bytes] = []
         self.records: dict[int, list[bytes]] = {length: [] for length in stem_lengths}
         self.pieces: list[Buffer] = []
-        self._stamps: list[tuple[int, int]] = []  # physical and queue offset still to be put in
+        self._stamps: list[tuple[int, int]] = []  # physical and queue offsets for `stamp`
         self._time_ms = store_timestamp_ms
 
     def add(self, topic_id: int, part: Part, position: int) -> None:
-        """Adds messages that begin at a physical offset."""
+        """Add a part whose first message is at the physical offset `position`."""
         messages, time_ms = part.messages, self._time_ms
         if isinstance(messages, MessageRun):
             positions = part.physical_offsets = messages.positions(position)
@@ -414,7 +414,7 @@ class _Encoded:
     def add_singles(
         self, singles: Singles, numbers: Sequence[int], queue_offset: int, position: int
     ) -> int:
-        """Adds those of one queue, from these offsets on; returns the physical one behind them."""
+        """Add one queue's single messages at these offsets; return the next physical offset."""
         for number in numbers:
             message = singles.messages[number]
             stored = message.stored
@@ -429,14 +429,14 @@ class _Encoded:
         return position
 
     def index(self, messages: Part | Singles) -> None:
-        """Adds the index records of messages that have been added."""
+        """Add the index records of messages that were already added."""
         positions, records, time_ms = messages.physical_offsets, self.records, self._time_ms
         pack_tail = keys.KEY_TAIL.pack
         for stem, number in messages.stems:
             records[len(stem)].append(stem + pack_tail(positions[number], time_ms))
 
     def stamp(self, command: bytearray, body_offset: int) -> None:
-        """Puts places and time into the messages that were encoded without them."""
+        """Write the offsets and store timestamp into messages that were added without them."""
         pack_offsets, pack_timestamp = _OFFSETS.pack_into, _TIMESTAMP.pack_into
         for position, queue_offset in self._stamps:
             at = position - body_offset
@@ -459,7 +459,7 @@ def _pack_send(part: Part, identity: SendIdentity, topic_id: int, queue_id: int)
 
 
 class Run(NamedTuple):
-    """A queue's share of a decoded command."""
+    """One queue's messages in a decoded command."""
 
     topic_id: int
     queue_id: int
@@ -468,14 +468,14 @@ class Run(NamedTuple):
 
 
 class KeyGroup(NamedTuple):
-    """Index records of one key length of a decoded command."""
+    """The index records of one key length in a decoded command."""
 
     key_bytes: int
     records: memoryview
 
 
 class MessagesCommand(NamedTuple):
-    """A decoded command; its views lie in the entry's body."""
+    """A decoded MESSAGES command. Its memoryviews point into the entry's body."""
 
     store_timestamp_ms: int
     runs: list[Run]
@@ -486,15 +486,15 @@ class MessagesCommand(NamedTuple):
 
 
 def stored_at_ms(body: Buffer) -> int:
-    """Returns when the messages of a command were stored, without looking at more of it."""
+    """Return the store timestamp of a command, reading only its head."""
     return int(HEAD.unpack_from(body)[-1])
 
 
 def decode_messages(body: Buffer) -> MessagesCommand:
-    """Returns a MESSAGES command without looking at its messages.
+    """Decode a MESSAGES command without parsing its messages.
 
     Raises:
-        InvariantError: It is malformed or of an unknown version.
+        InvariantError: The command is malformed or has an unknown version.
 
     Cost: proportional to the number of queues and key lengths, not of messages.
     """
@@ -548,23 +548,23 @@ def _decode_sends(view: memoryview, at: int) -> tuple[list[SendRecord], LaneLimi
     try:
         limits = decode_limits(head)
     except ConfigError:
-        _check(False, "limits of lanes", view)
+        _check(False, "producer state limits", view)
         raise
     return list(map(SendRecord._make, SEND.iter_unpack(view[at:stop]))), limits, stop
 
 
 def decode_limits(head: Buffer) -> LaneLimits:
-    """Returns the limits in what stands before the sends.
+    """Decode the producer state limits from the head of the sends section.
 
     Raises:
-        ConfigError: They make no sense.
+        ConfigError: A limit is out of range.
     """
     _, lanes_max, idle_s, batches_max, _ = SENDS_HEAD.unpack(head)
     return LaneLimits(lanes_max=lanes_max, idle_s=idle_s, batches_max=batches_max)
 
 
 def _check_places(view: memoryview, runs: list[Run], messages: memoryview) -> None:
-    """Compares the units with the messages where that costs nothing: at both ends."""
+    """Check the units against the messages at both ends of the command, which is cheap."""
     first, _, _ = keys.UNIT.unpack_from(runs[0].units)
     last, size, _ = keys.UNIT.unpack_from(runs[-1].units, len(runs[-1].units) - keys.UNIT_BYTES)
     _check(

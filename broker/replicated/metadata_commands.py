@@ -1,4 +1,4 @@
-"""Commands about topics, consumer groups and offsets, and about the log itself: their records."""
+"""Commands for topics, consumer groups, consumer offsets, retention and the log itself."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ _Offset = Annotated[int, msgspec.Meta(ge=0, le=QUEUE_OFFSET_MAX)]
 
 
 class PutTopic(msgspec.Struct, frozen=True, array_like=True):
-    """Creates or changes a topic. Result: the `TopicConfig` as stored, with its topic id.
+    """Command that creates or updates a topic. Result: the stored `TopicConfig`, with its ID.
 
-    With `only_create`, an existing topic stays as it is and is the result.
+    With `only_create`, an existing topic is returned unchanged.
     """
 
     config: TopicConfig
@@ -30,15 +30,15 @@ class PutTopic(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DeleteTopic(msgspec.Struct, frozen=True, array_like=True):
-    """Deletes a topic with its messages and consumer offsets. Result: whether it existed."""
+    """Command that deletes a topic with its messages and offsets. Result: whether it existed."""
 
     name: _Name
 
 
 class PutGroup(msgspec.Struct, frozen=True, array_like=True):
-    """Creates or changes a consumer group. Result: the `GroupConfig` as stored.
+    """Command that creates or updates a consumer group. Result: the stored `GroupConfig`.
 
-    With `only_create`, an existing group stays as it is and is the result.
+    With `only_create`, an existing group is returned unchanged.
     """
 
     config: GroupConfig
@@ -46,43 +46,45 @@ class PutGroup(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DeleteGroup(msgspec.Struct, frozen=True, array_like=True):
-    """Deletes a consumer group. Result: whether it existed."""
+    """Command that deletes a consumer group. Result: whether it existed."""
 
     name: _Name
     delete_offsets: bool = True
 
 
 class CommitOffsets(msgspec.Struct, frozen=True, array_like=True):
-    """Stores consumer offsets: (group, topic, queue id, queue offset), the last of several wins.
+    """Command that stores consumer offsets. Result: the number stored.
 
-    Result: how many were stored; those of topics that do not exist are not.
+    Each item is (group, topic, queue ID, queue offset). The last item for a queue wins. Items for
+    nonexistent topics are skipped.
     """
 
     offsets: list[tuple[_Name, _Name, _QueueId, _Offset]]
 
 
 class TrimQueues(msgspec.Struct, frozen=True, array_like=True):
-    """Raises the minimum offsets of queues: (topic id, queue id, minimum). Result: None.
+    """Command that raises the minimum offsets of queues. Result: None.
 
-    The leader has looked the minimums up; every replica only stores them.
+    Each item is (topic ID, queue ID, minimum). The leader computes the minimums; replicas only
+    store them.
     """
 
     minimums: list[tuple[int, _QueueId, _Offset]]
 
 
 class TrimLog(msgspec.Struct, frozen=True, array_like=True):
-    """Allows every replica to drop its log before a physical offset. Result: None.
+    """Command that allows replicas to delete their log before a physical offset. Result: None.
 
-    Proposed after the minimums of all queues that had messages there.
+    The leader proposes it after raising the minimums of all queues with messages in that range.
     """
 
     physical_offset: _Offset
 
 
 class CheckDigest(msgspec.Struct, frozen=True, array_like=True):
-    """Says what the leader's state was after an entry. Result: None.
+    """Command with the leader's digest after an entry. Result: None.
 
-    A replica whose own digest of that entry differs stops.
+    A replica that has a different digest for that entry stops.
     """
 
     index: _Offset
@@ -90,7 +92,7 @@ class CheckDigest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True):
-    """Lets the group use what came with a level; see `levels`. Result: None."""
+    """Command that raises the feature level; see `feature_levels`. Result: None."""
 
     level: int
 
@@ -109,5 +111,5 @@ Control = (
 
 
 def offsets_of(command: CommitOffsets) -> Sequence[ConsumerOffset]:
-    """Returns the consumer offsets of a decoded command."""
+    """Return the consumer offsets of a decoded command."""
     return [ConsumerOffset(*item) for item in command.offsets]

@@ -1,17 +1,21 @@
-"""Resets of consumer offsets that the members of a group have not followed yet.
+"""Pending offset resets, which the members of a consumer group have not followed yet.
 
-Setting an offset is not enough while a consumer runs: it goes on from where it is, and its next
-commit overwrites what was set. So a reset is also *pending*, replicated: until a member has come to
-the new offset, a pull of the queue is told to move there (21), a question for the offset (14) is
-answered with it, and commits of other offsets are ignored. A member that pulls from the new
-offset, or commits it, has followed; that ends the pending reset, by a log entry. No member need be
-online, and a change of leader changes nothing.
+Storing an offset is not enough for a running consumer: it continues from its own position, and its
+next commit overwrites the reset. A reset is therefore also replicated as *pending*. While it is
+pending:
 
-Row in `offset_resets`: group name, preceded by its length (u8), topic id u32, queue id u32 ->
-queue offset u64.
+* A pull from the queue gets PULL_OFFSET_MOVED with the new offset.
+* QUERY_CONSUMER_OFFSET returns the new offset.
+* Commits of other offsets are ignored.
 
-Source: RocketMQ `ConsumerOffsetManager` with `useServerSideResetOffset`, whose pending resets are
-one broker's memory and end with the first pull, followed or not.
+When a member pulls from the new offset or commits it, a log entry ends the pending reset. No member
+has to be online for a reset, and resets survive leader changes.
+
+Row in `offset_resets`: group name, preceded by its length (u8), topic id u32, queue id u32 -> queue
+offset u64.
+
+Source: RocketMQ `ConsumerOffsetManager` with `useServerSideResetOffset`. There, pending resets are
+in one broker's memory and end at the first pull, even if the consumer does not follow.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ Key = tuple[str, int, int]  # group, topic id, queue id
 
 
 class ResetOffsets(msgspec.Struct, frozen=True, array_like=True):
-    """Sets offsets of a group and has its members follow. Result: how many; 0 without the topic."""
+    """Command that resets a group's offsets. Result: number stored; 0 if the topic is missing."""
 
     group: _Name
     topic: _Name
@@ -51,7 +55,7 @@ class ResetOffsets(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ResetsFollowed(msgspec.Struct, frozen=True, array_like=True):
-    """Ends pending resets to these very offsets. Result: how many there were."""
+    """Command that ends pending resets to exactly these offsets. Result: the number ended."""
 
     group: _Name
     topic_id: _QueueId
@@ -59,7 +63,7 @@ class ResetsFollowed(msgspec.Struct, frozen=True, array_like=True):
 
 
 def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[int, int]]) -> int:
-    """Sets offsets and makes the resets pending; notes the queues in `changed`."""
+    """Store the offsets, mark the resets as pending, and append the queues to `changed`."""
     topic = batch.topic(command.topic)
     if topic is None:
         return 0
@@ -79,7 +83,7 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
 def apply_followed(
     batch: WriteBatch, command: ResetsFollowed, changed: list[tuple[int, int]]
 ) -> int:
-    """Ends pending resets; a newer one to another offset stays."""
+    """End pending resets. A newer reset to a different offset stays pending."""
     group = command.group.encode()
     count = 0
     for queue_id, offset in command.offsets:
@@ -94,10 +98,10 @@ def apply_followed(
 def without_overtaken(
     batch: WriteBatch, offsets: Sequence[ConsumerOffset]
 ) -> Sequence[ConsumerOffset]:
-    """Leaves out commits of members that have still to move to another offset.
+    """Filter out commits that conflict with a pending reset.
 
-    A leader ignores those that come once it has applied the reset; these came just before that, and
-    so got into the log behind it.
+    The leader ignores such commits once it has applied the reset. Commits that arrive between the
+    proposal and the apply follow the reset in the log, and would overwrite it.
     """
     if batch.level < Level.THIRD_RELEASE or not batch.rows.scan(OFFSET_RESETS, b"", limit=1):
         return offsets
@@ -114,28 +118,25 @@ def _is_overtaken(batch: WriteBatch, committed: ConsumerOffset) -> bool:
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
-    """Forgets what is pending in a topic that is deleted."""
+    """Delete the pending resets of a deleted topic."""
     for key, _ in rows.scan(OFFSET_RESETS, b"", limit=RESETS_MAX):
         if split_consumer_offset_key(key)[1] == topic_id:
             rows.delete(OFFSET_RESETS, key)
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Forgets what is pending for a group that is deleted with its offsets."""
+    """Delete the pending resets of a consumer group that is deleted with its offsets."""
     for key, _ in rows.scan(OFFSET_RESETS, group_prefix(group.encode()), limit=RESETS_MAX):
         rows.delete(OFFSET_RESETS, key)
 
 
 class PendingResets:
-    """The pending resets as applied here, at hand for every pull. Loop only."""
+    """Cache of the applied pending resets, checked on every pull. Call on the event loop."""
 
     def __init__(self, rows: RowReader, follow: Callable[[Key, int], None]) -> None:
-        """Reads nothing yet.
+        """`follow` is called on the leader when a member reaches the target offset.
 
-        Args:
-            rows: The table.
-            follow: Called on the leader when a member has come to a new offset: has the end of
-                the pending reset proposed, and calls `settled` when that is done or failed.
+        It must propose the end of the reset, and call `settled` on success or failure.
         """
         self._rows = rows
         self._follow = follow
@@ -144,11 +145,11 @@ class PendingResets:
         rows.on_replaced(self.changed)
 
     def changed(self) -> None:
-        """Notes that the table has changed."""
+        """Invalidate the cache after the table has changed."""
         self._pending = None
 
     def target(self, key: Key) -> int | None:
-        """Returns the offset that a member has still to move to, or None."""
+        """Return the offset to which the group still has to move, or None."""
         pending = self._pending
         if pending is None:
             pending = self._pending = self._load()
@@ -158,12 +159,12 @@ class PendingResets:
         return None if offset is None or self._followed.get(key) == offset else offset
 
     def has_come(self, key: Key, offset: int) -> None:
-        """Notes, on the leader, that a member has come to the offset it had to move to."""
+        """Record that a member has reached the target offset. Leader only."""
         self._followed[key] = offset
         self._follow(key, offset)
 
     def settled(self, key: Key, offset: int) -> None:
-        """Notes that the end of a pending reset was applied, or failed."""
+        """Record that the proposal to end a pending reset was applied or has failed."""
         if self._followed.get(key) == offset:
             del self._followed[key]
 

@@ -1,11 +1,11 @@
-"""What commands do to what consumers hold by POP; the table itself is `pop_rows`'. Pure.
+"""Commands that pop, acknowledge and change the visibility of messages. No I/O.
 
-The leader chooses what a pop takes, with filters and clock at hand; a command names its choice and
-the state it was made from. A replica applies a part only to that very state: otherwise nothing
-happens and the part is refused, in the same way everywhere.
+See `pop_table` for the rows and terms. The leader selects the messages of a pop, using filters and
+its clock. The command contains the selection and the state on which it was based. If that state has
+changed for a queue, every replica rejects the part for that queue.
 
-Source: RocketMQ `PopMessageProcessor`, `PopReviveService`, `ConsumerOrderInfoManager`. We differ:
-check-points are rows and not messages, and a message is not stored again when it comes again.
+Source: RocketMQ `PopMessageProcessor`, `PopReviveService`, `ConsumerOrderInfoManager`. Unlike in
+RocketMQ, checkpoints are rows rather than messages, and a redelivered message is not stored again.
 """
 
 from __future__ import annotations
@@ -47,25 +47,25 @@ _Bits = Annotated[bytes, msgspec.Meta(max_length=SPAN_MAX // 8 + 1)]
 
 
 class Pick(msgspec.Struct, frozen=True, array_like=True):
-    """Messages of a run; bits relative to its start."""
+    """A subset of a run's messages, as a bitmap relative to the run's start."""
 
     key: RunKey
     bits: _Bits
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
-    """What a pop does in one queue.
+    """The effect of a pop on one queue.
 
     Attributes:
         topic, queue_id: The queue.
-        seen_cursor: The cursor from which this was chosen; -1: to begin anew, at `begin`.
-        seen_offset: The consumer offset stored then, -1 for none.
-        begin: Where to begin; only with `seen_cursor` -1.
-        stop: The cursor afterwards.
-        start: First offset of the new run.
-        bits: The messages of the new run, relative to `start`; none for a part that only skips.
-        taken: Where they are out already, if they come again.
-        dropped: Out, and done with: they are gone, or no longer wanted.
+        seen_cursor: The cursor at the time of selection, or -1 to restart at `begin`.
+        seen_offset: The consumer offset at the time of selection, or -1 if there was none.
+        begin: The offset at which to restart. Used only if `seen_cursor` is -1.
+        stop: The cursor after the pop.
+        start: The first offset of the new run.
+        bits: The messages of the new run, relative to `start`. Empty if the part only skips.
+        taken: Redelivered messages, to be moved from their old runs to the new run.
+        dropped: In-flight messages to discard, because they are deleted or no longer wanted.
     """
 
     topic: _Name
@@ -81,15 +81,15 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PopMessages(msgspec.Struct, frozen=True, array_like=True):
-    """Gives messages out. Result: `Popped`.
+    """Command that marks messages as in flight. Result: `Popped`.
 
     Attributes:
-        group: Who gets them.
-        now_ms: The leader's wall clock: consumers read the pop time in their handles.
-        invisible_ms: For how long.
-        attempt_id: Of an ordered pop, or empty.
-        parts: What it does in each queue.
-        group_ms: The group clock, by which their time runs; 0 before there is one.
+        group: The consumer group.
+        now_ms: The leader's wall clock. Consumers read the pop time from receipt handles.
+        invisible_ms: How long the messages stay invisible.
+        attempt_id: The attempt ID of an ordered pop, or empty.
+        parts: The effect on each queue.
+        group_ms: The group clock, by which invisibility expires; 0 if it is not in use.
     """
 
     group: _Name
@@ -101,14 +101,14 @@ class PopMessages(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Popped(NamedTuple):
-    """What became of a pop: the pop time of its runs, and which parts took effect."""
+    """Result of a pop: the pop time of its runs, and whether each part was accepted."""
 
     pop_ms: int
     accepted: tuple[bool, ...]
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True):
-    """Messages of a run that are done with."""
+    """An acknowledgement of some of a run's messages."""
 
     group: _Name
     topic: _Name
@@ -118,21 +118,21 @@ class Ack(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AckMessages(msgspec.Struct, frozen=True, array_like=True):
-    """Takes messages for processed. Result: an `Acked` for each, in a tuple."""
+    """Command that acknowledges messages. Result: a tuple with one `Acked` per ack."""
 
     acks: list[Ack]
 
 
 class Acked(IntEnum):
-    """What became of an acknowledgement."""
+    """Outcome of an acknowledgement."""
 
     DONE = 0
-    BEFORE = 1  # they were done with already
-    STALE = 2  # some are out by another handle, or not at all
+    BEFORE = 1  # already acknowledged
+    STALE = 2  # a message is in flight under another handle, or was never popped
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
-    """Sets anew for how long a message is out."""
+    """A new invisibility duration for one message."""
 
     group: _Name
     topic: _Name
@@ -143,9 +143,10 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChangeVisibility(msgspec.Struct, frozen=True, array_like=True):
-    """Sets times anew. Result: for each the new pop time, 0 if the handle is stale; a tuple.
+    """Command that changes the invisibility of messages.
 
-    `now_ms` and `group_ms` as in `PopMessages`.
+    Result: a tuple with the new pop time of each message, or 0 for a stale handle. `now_ms` and
+    `group_ms` are as in `PopMessages`.
     """
 
     now_ms: U62
@@ -158,7 +159,10 @@ _decode_ack = msgspec.msgpack.Decoder(Ack).decode
 
 
 def apply_pop(batch: WriteBatch, command: PopMessages) -> Popped:
-    """Gives out what the command names, as far as the state is the one it was chosen from."""
+    """Mark the selected messages as in flight.
+
+    Skip any queue whose state changed after the leader made the selection.
+    """
     checked = [_Checked.of(batch, command.group, part) for part in command.parts]
     pop_ms = max([command.now_ms, *(part.pop_ms_min for part in checked if part is not None)])
     until_ms = (command.group_ms or command.now_ms) + command.invisible_ms
@@ -169,7 +173,7 @@ def apply_pop(batch: WriteBatch, command: PopMessages) -> Popped:
 
 
 class _Checked:
-    """A part that fits the state."""
+    """A part of a pop that was validated against the current state."""
 
     def __init__(self, batch: WriteBatch, group: str, part: Part, topic_id: int) -> None:
         self.batch = batch
@@ -181,7 +185,7 @@ class _Checked:
         stored = batch.consumer_offset(group, topic_id, part.queue_id)
         self.offset = -1 if stored is None else stored
         self.pop_ms_min = 0
-        self.runs: list[RunRow] = []  # from which it takes, then from which it drops
+        self.runs: list[RunRow] = []  # the runs of `taken`, then those of `dropped`
 
     @classmethod
     def of(cls, batch: WriteBatch, group: str, part: Part) -> _Checked | None:
@@ -194,13 +198,13 @@ class _Checked:
     def _fits(self) -> bool:
         part, row = self.part, self.row
         begins_anew = part.seen_cursor < 0
-        # Acknowledgements raise the consumer offset: what was chosen meanwhile fits as before.
+        # Acks advance the consumer offset without invalidating a concurrent selection.
         if self.offset != part.seen_offset and (begins_anew or not self.is_new):
             return False
         if part.seen_cursor != valid_cursor(row, self.offset):
             return False
         if row is not None and (begins_anew or self.is_new):
-            # No handle of now may look like one from before popping began anew.
+            # New receipt handles must differ from all handles issued before the restart.
             self.pop_ms_min = row.newest_pop_ms + begins_anew
         for pick in (*part.taken, *part.dropped):
             run = run_row(self.batch.rows, self.queue, pick.key)
@@ -228,7 +232,7 @@ class _Checked:
             put_run(rows, self.queue, RunKey(part.start, pop_ms), run)
             count += 1
         if self.is_new and not part.bits:
-            attempt_id = row.attempt_id  # it has got nothing
+            attempt_id = row.attempt_id  # this attempt received no messages
         row = QueueRow(
             max(row.cursor, part.stop),
             row.floor,
@@ -239,7 +243,7 @@ class _Checked:
         _settle(self.batch, self.group, part.topic, part.queue_id, self.queue, row)
 
     def _run(self, until_ms: int, step: int) -> RunRow:
-        """Returns the new run; what comes again was given out `step` times more than before."""
+        """Return the new run. Redelivered messages add `step` to their delivery count."""
         part = self.part
         runs = self.runs[: len(part.taken)]
         if not self.is_new:
@@ -264,7 +268,7 @@ def _shifted(bits: int, places: int) -> int:
 
 
 def apply_acks(batch: WriteBatch, command: AckMessages) -> tuple[int, ...]:
-    """Takes messages out of their runs."""
+    """Remove acknowledged messages from their runs, and return the outcomes."""
     queues: dict[bytes, _AckedQueue] = {}
     results = []
     for ack in command.acks:
@@ -282,7 +286,7 @@ def apply_acks(batch: WriteBatch, command: AckMessages) -> tuple[int, ...]:
 
 
 class _AckedQueue:
-    """A queue of which messages are acknowledged."""
+    """The state of one queue while a command's acks are applied to it."""
 
     def __init__(self, batch: WriteBatch, key: bytes, ack: Ack, topic_id: int) -> None:
         self._batch = batch
@@ -298,7 +302,7 @@ class _AckedQueue:
     def acknowledge(self, ack: Ack) -> Acked:
         wanted = unpack_bits(ack.bits)
         if not self._is_valid:
-            # The group was moved: what counts is where to.
+            # The consumer offset was moved, so only messages below it count as done.
             is_below = ack.key.start + wanted.bit_length() <= self._offset
             return Acked.BEFORE if is_below else Acked.STALE
         rows = self._batch.rows
@@ -320,7 +324,7 @@ class _AckedQueue:
 
 
 def apply_changes(batch: WriteBatch, command: ChangeVisibility) -> tuple[int, ...]:
-    """Moves messages into runs of their own, with another time."""
+    """Move each message into a run of its own with the new visibility time."""
     begin_ms = command.group_ms or command.now_ms
     return tuple(
         _change(batch, change, command.now_ms, begin_ms + change.invisible_ms)
@@ -353,25 +357,25 @@ def _change(batch: WriteBatch, change: Change, now_ms: int, until_ms: int) -> in
         run_count=row.run_count + (left != 0),
         newest_pop_ms=max(row.newest_pop_ms, pop_ms),
     )
-    # The lowest offset that is out stays the same: the floor need not be looked at.
+    # The lowest in-flight offset is unchanged, and so is the floor.
     put_queue(rows, queue, row)
     return pop_ms
 
 
 def ended_rider(ack: Ack) -> Rider:
-    """Returns the rider that ends messages together with storing what takes their place."""
+    """Return an attached command that acks messages atomically with storing their copies."""
     return Rider(ENDED_RIDER, _encode_ack(ack))
 
 
 def apply_rider(batch: WriteBatch, rider: Boarded) -> None:
-    """Ends messages."""
+    """Apply an attached acknowledgement."""
     apply_acks(batch, AckMessages([_decode_ack(rider.payload)]))
 
 
 def _settle(
     batch: WriteBatch, group: str, topic: str, queue_id: int, queue: bytes, row: QueueRow
 ) -> None:
-    """Stores a queue's row, and the consumer offset if the floor has risen."""
+    """Store a queue's row, and also the consumer offset if the floor has advanced."""
     floor = max(lowest_out(batch.rows, queue, row.cursor), row.floor)
     if floor != row.floor:
         batch.put_consumer_offsets([ConsumerOffset(group, topic, queue_id, floor)])

@@ -1,17 +1,17 @@
-"""Popped messages that are out for as long as their consumer lives. Pure.
+"""Leases, which keep popped messages invisible while their consumer is alive. No I/O.
 
-A consumer may leave it to the broker to keep its messages from others while it works on them. What
-it then has is its *hold*: some runs, and a time until which it is believed to live. Its signs of
-life move that one time, however much it holds, and leave every receipt handle as it is. When the
-time is over, or the consumer is known to be gone, what it holds is visible to others.
+A consumer can ask the broker to keep its messages invisible while it processes them. Its *lease*
+consists of a set of runs and one expiry time. A heartbeat extends that time, however many messages
+are leased, and all receipt handles stay valid. When the lease expires, or the consumer is known to
+be gone, its messages become visible again.
 
-It is all in these rows, so a new leader goes on where the one before has stopped. Only whoever has
-given messages to a consumer knows that they have arrived: so a pop gives them out for a time, like
-any other, and a moment later they are taken into the hold.
+Leases are replicated, so they survive leader changes. Only the replica that delivered the messages
+knows that they arrived. A pop therefore uses an ordinary invisibility time, and its runs are added
+to the lease shortly afterwards.
 
-Rows in `pop`, beside those of `pop_rows`:
+Rows in `pop`, in addition to those of `pop_table`:
 
-    "l", holder -> msgpack HoldRow
+    "l", holder -> msgpack LeaseRow
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _Holder = Annotated[bytes, msgspec.Meta(min_length=HOLDER_BYTES, max_length=HOLD
 
 
 class HeldRun(msgspec.Struct, frozen=True, array_like=True):
-    """A run by name."""
+    """The full key of a run."""
 
     group: _Name
     topic: _Name
@@ -44,13 +44,13 @@ class HeldRun(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hold(msgspec.Struct, frozen=True, array_like=True):
-    """A consumer that lives.
+    """The creation or renewal of one consumer's lease.
 
     Attributes:
-        holder: See `holder_of`.
-        seen_by: The replica that knows it.
-        until_ms: Until when it is believed to live; never earlier than was said before.
-        runs: What it has got, beside what it holds already.
+        holder: The consumer; see `holder_of`.
+        seen_by: The replica that the consumer is connected to.
+        until_ms: The expiry time. An earlier time than the stored one is ignored.
+        runs: The runs to add to the lease.
     """
 
     holder: _Holder
@@ -60,12 +60,12 @@ class Hold(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HoldRuns(msgspec.Struct, frozen=True, array_like=True):
-    """Keeps messages for consumers. Result: how many runs were taken into each hold; a tuple.
+    """Command that creates or renews leases. Result: a tuple of the runs added to each.
 
     Attributes:
-        longest_ms: For how long a run may be out at most, from now on.
-        holds: The consumers.
-        group_ms: The group clock; 0 before there is one, and then from its pop on.
+        longest_ms: How long an added run may stay invisible, counted from `group_ms`.
+        holds: The leases.
+        group_ms: The group clock. If 0, `longest_ms` is counted from each run's pop time.
     """
 
     longest_ms: U62
@@ -74,22 +74,23 @@ class HoldRuns(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EndedHold(msgspec.Struct, frozen=True, array_like=True):
-    """A consumer that is gone; `until_ms` as its row said when that was found."""
+    """A lease to end, with the expiry time that it had when the leader decided to end it."""
 
     holder: _Holder
     until_ms: U62
 
 
 class EndHolds(msgspec.Struct, frozen=True, array_like=True):
-    """Makes visible what consumers had. Result: the topics' ids, ascending; a tuple.
+    """Command that ends leases and makes their messages visible.
 
-    A hold that was prolonged meanwhile stays. One of more runs than an entry may move stays as
-    well, for the next one to go on.
+    A lease that was renewed in the meantime is kept. A lease with more runs than one entry may move
+    is also kept, and a later command continues with it. Result: a sorted tuple of the affected
+    topic IDs.
 
     Attributes:
-        now_ms: From when on it is visible.
-        holds: Of consumers that are gone.
-        returned: Runs that did not arrive.
+        now_ms: The time at which the messages become visible.
+        holds: The leases of consumers that are gone.
+        returned: Runs that never reached their consumer.
     """
 
     now_ms: U62
@@ -98,7 +99,7 @@ class EndHolds(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HoldRow(msgspec.Struct, frozen=True, array_like=True):
-    """Until when a consumer is believed to live, and which replica said so last."""
+    """The expiry time of a lease, and the replica that renewed it last."""
 
     until_ms: int
     seen_by: str
@@ -109,7 +110,7 @@ _decode = msgspec.msgpack.Decoder(HoldRow).decode
 
 
 def holder_of(client_id: str) -> bytes:
-    """Returns the name under which a client holds messages: short, whatever its id is."""
+    """Return the fixed-length key that identifies a client as a lease holder."""
     return hashlib.blake2b(client_id.encode(), digest_size=HOLDER_BYTES).digest()
 
 
@@ -117,13 +118,13 @@ def holder_of(client_id: str) -> bytes:
 
 
 def hold_row(rows: RowReader, holder: bytes) -> HoldRow | None:
-    """Returns a consumer's hold, None if it has none."""
+    """Return a consumer's lease, or None."""
     raw = rows.get(POP, b"l" + holder)
     return None if raw is None else _decode(raw)
 
 
 def all_holds(rows: RowReader) -> list[tuple[bytes, HoldRow]]:
-    """Returns every hold with its holder."""
+    """Return all leases as (holder, row) pairs."""
     return [(key[1:], _decode(raw)) for key, raw in rows.scan(POP, b"l")]
 
 
@@ -131,7 +132,7 @@ def all_holds(rows: RowReader) -> list[tuple[bytes, HoldRow]]:
 
 
 def apply_hold(batch: WriteBatch, command: HoldRuns) -> tuple[int, ...]:
-    """Takes runs into holds and prolongs these."""
+    """Add runs to leases and extend their expiry times."""
     return tuple(_hold(batch, hold, command) for hold in command.holds)
 
 
@@ -148,14 +149,14 @@ def _hold(batch: WriteBatch, hold: Hold, command: HoldRuns) -> int:
             taken += 1
     raw = rows.get(POP, b"l" + hold.holder)
     if raw is None and not taken:
-        return 0  # it was done with everything sooner
+        return 0  # all its messages are already acknowledged
     until_ms = hold.until_ms if raw is None else max(hold.until_ms, _decode(raw).until_ms)
     rows.put(POP, b"l" + hold.holder, _encode(HoldRow(until_ms, hold.seen_by)))
     return taken
 
 
 def apply_end(batch: WriteBatch, command: EndHolds) -> tuple[int, ...]:
-    """Ends holds, as far as one entry may."""
+    """End leases, up to the limit of runs per command."""
     rows = batch.rows
     topics: set[int] = set()
     for run in command.returned:
@@ -167,7 +168,7 @@ def apply_end(batch: WriteBatch, command: EndHolds) -> tuple[int, ...]:
         raw = rows.get(POP, b"l" + ended.holder)
         if raw is None or _decode(raw).until_ms != ended.until_ms:
             continue
-        # One more than may be moved, to know whether these are all.
+        # Read one extra run to find out whether any will remain.
         runs = runs_of_holder(rows, ended.holder, limit=left + 1)
         for queue, key in runs[:left]:
             set_time(rows, queue, key, command.now_ms, b"")

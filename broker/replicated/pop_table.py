@@ -1,25 +1,27 @@
-"""What consumers hold by POP: which messages, until when. The table; `popped` says what changes it.
+"""The table of popped messages that are in flight. `pop_commands` changes it.
 
-A pop gives a consumer messages of a queue for a while; what it does not acknowledge in time comes
-again, to any member of the group. No message is copied for that: it stays where it is in its queue,
-and the table says which queue offsets are out. What one pop took of one queue is a *run*: a start,
-a bitmap of the offsets after it that are not acknowledged yet, and the time at which they become
-visible again. A message that is given out again, or whose time is changed, moves to a new run.
+A pop makes messages invisible for a time. A message that is not acknowledged in time is redelivered
+to any member of the consumer group. Messages are never copied: the table records which queue
+offsets are in flight.
 
-All messages of a queue below its *cursor* were given out. The *floor* is at most the lowest offset
-that is still out; it is the group's consumer offset, so that progress can be seen, and a group that
-goes over to pulling goes on from there and misses nothing. Where somebody else has moved the
-consumer offset (a reset, or members that pulled meanwhile), popping begins anew from it.
+* A *run* is the messages that one pop took from one queue: a start offset, a bitmap of the
+  unacknowledged offsets, and the time at which they become visible again. A message moves to a
+  new run when it is redelivered or its visibility changes.
+* The *cursor* is the first offset of a queue that was never popped.
+* The *floor* is a lower bound of the in-flight offsets. It is stored as the consumer offset, so
+  progress is visible and a group that switches to pulling misses nothing.
+
+If a reset or a pulling member moves the consumer offset, popping restarts from that offset.
 
 Rows in `pop`. A queue's key is topic id u32, group name preceded by its length (u8), queue id u32:
 
     "q", queue                                     -> msgpack QueueRow
     "r", queue, start u64, pop time u64            -> msgpack RunRow
-    "v", queue, until u64, start u64, pop time u64 -> empty: runs by when they are visible again
-    "h", holder, queue, start u64, pop time u64    -> empty: runs by who keeps them (`pop_holds`)
+    "v", queue, until u64, start u64, pop time u64 -> empty: index by visibility time
+    "h", holder, queue, start u64, pop time u64    -> empty: index by lease holder (`pop_leases`)
 
-Start and pop time name a run in receipt handles. A message's runs have growing pop times, so no
-handle is ever taken for a later one's.
+A receipt handle identifies a run by its start and pop time. Successive runs of a message have
+increasing pop times, so an old handle never matches a newer run.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from store.state.keys import TOPIC_ID, group_prefix
 
 SPAN_MAX: Final = 1024  # queue offsets that one run may cover
 _ROWS_MAX: Final = 1 << 30
-_MOVED: Final = -2  # a floor that no consumer offset equals
+_MOVED: Final = -2  # a floor that never equals a consumer offset
 _QUEUE_ID: Final = Struct(">I")
 _RUN: Final = Struct(">QQ")
 _VISIBLE: Final = Struct(">QQQ")
@@ -43,14 +45,14 @@ U62 = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class QueueRow(msgspec.Struct, frozen=True, array_like=True):
-    """How far a group has come in a queue.
+    """A consumer group's pop progress in one queue.
 
     Attributes:
-        cursor: First offset that was never given out.
-        floor: Everything below is done; the consumer offset that was stored last.
-        run_count: Runs that are out.
+        cursor: The first offset that was never popped.
+        floor: The consumer offset stored last. All messages below it are done.
+        run_count: The number of runs in flight.
         newest_pop_ms: The highest pop time of any run so far.
-        attempt_id: Of the newest pop in order, empty if it named none.
+        attempt_id: The attempt ID of the latest ordered pop, or empty.
     """
 
     cursor: int
@@ -61,14 +63,14 @@ class QueueRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RunRow(msgspec.Struct, frozen=True, array_like=True):
-    """Messages that were given out together.
+    """Messages that were popped together and are still in flight.
 
     Attributes:
-        until_ms: When they are visible again.
-        deliveries: How often they were given out, but for `others`.
-        bits: Bit n, the lowest first, is set if start + n is out.
-        others: Messages that were given out more often: how often, and which.
-        holder: Who keeps them for as long as he lives; empty: nobody does.
+        until_ms: The time at which they become visible again.
+        deliveries: The delivery count of all messages that are not in `others`.
+        bits: Bit n, counting from the lowest, is set if offset start + n is in flight.
+        others: (delivery count, bitmap) pairs for messages with a higher delivery count.
+        holder: The lease holder, or empty if the run is not leased.
     """
 
     until_ms: int
@@ -78,7 +80,7 @@ class RunRow(msgspec.Struct, frozen=True, array_like=True):
     holder: bytes = b""
 
     def tallies(self) -> list[tuple[int, int]]:
-        """Returns how often the messages that are out were given out: times, bitmap."""
+        """Return (delivery count, bitmap) pairs for the in-flight messages."""
         out = unpack_bits(self.bits)
         if not self.others:
             return [(self.deliveries, out)]
@@ -90,7 +92,7 @@ class RunRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RunKey(msgspec.Struct, frozen=True, array_like=True):
-    """The name of a run in a queue."""
+    """The key of a run within a queue."""
 
     start: U62
     pop_ms: U62
@@ -102,17 +104,17 @@ _decode_run = msgspec.msgpack.Decoder(RunRow).decode
 
 
 def pack_bits(value: int) -> bytes:
-    """Returns a bitmap, its lowest bit first; no trailing zero bytes."""
+    """Encode a bitmap in little-endian order, without trailing zero bytes."""
     return value.to_bytes((value.bit_length() + 7) // 8, "little")
 
 
 def unpack_bits(bits: bytes) -> int:
-    """Returns a bitmap as a number."""
+    """Decode a bitmap into an integer."""
     return int.from_bytes(bits, "little")
 
 
 def offsets_of(start: int, bits: int) -> list[int]:
-    """Returns the queue offsets of a bitmap, ascending."""
+    """Return the queue offsets in a bitmap, in ascending order."""
     found = []
     while bits:
         low = bits & -bits
@@ -122,7 +124,7 @@ def offsets_of(start: int, bits: int) -> list[int]:
 
 
 def queue_key(group: str, topic_id: int, queue_id: int) -> bytes:
-    """Returns the key of a group's state in a queue."""
+    """Return the key of a consumer group's state in a queue."""
     return TOPIC_ID.pack(topic_id) + group_prefix(group.encode()) + _QUEUE_ID.pack(queue_id)
 
 
@@ -130,23 +132,21 @@ def queue_key(group: str, topic_id: int, queue_id: int) -> bytes:
 
 
 def queue_row(rows: RowReader | RowChanges, queue: bytes) -> QueueRow | None:
-    """Returns a group's state in a queue, None if it never popped there."""
+    """Return a consumer group's state in a queue, or None if it never popped from it."""
     raw = rows.get(POP, b"q" + queue)
     return None if raw is None else _decode_queue(raw)
 
 
 def valid_cursor(row: QueueRow | None, offset: int) -> int:
-    """Returns the cursor, -1 if popping has to begin anew.
+    """Return the cursor, or -1 if popping must restart from the consumer offset.
 
-    Args:
-        row: The group's state in the queue.
-        offset: The consumer offset as stored, -1 for none.
+    `offset` is the stored consumer offset, or -1 if there is none.
     """
     return -1 if row is None or row.floor != offset else row.cursor
 
 
 def run_row(rows: RowReader | RowChanges, queue: bytes, key: RunKey) -> RunRow | None:
-    """Returns a run, None if nothing of it is out."""
+    """Return a run, or None if none of its messages is in flight."""
     raw = rows.get(POP, _run_key(queue, key))
     return None if raw is None else _decode_run(raw)
 
@@ -154,7 +154,7 @@ def run_row(rows: RowReader | RowChanges, queue: bytes, key: RunKey) -> RunRow |
 def runs_of_holder(
     rows: RowReader | RowChanges, holder: bytes, *, limit: int
 ) -> list[tuple[bytes, RunKey]]:
-    """Returns (queue, run) of what somebody keeps, at most so many."""
+    """Return up to `limit` (queue, run key) pairs of a holder's lease."""
     found = []
     for key, _ in rows.scan(POP, b"h" + holder, limit=limit):
         at = len(key) - _RUN.size
@@ -163,12 +163,12 @@ def runs_of_holder(
 
 
 def queue_rows(rows: RowReader) -> dict[bytes, QueueRow]:
-    """Returns the state of every queue from which any group has popped, by its key."""
+    """Return the pop state of every consumer group and queue, by queue key."""
     return {key[1:]: _decode_queue(raw) for key, raw in rows.scan(POP, b"q")}
 
 
 def runs_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, RunKey]]:
-    """Returns (visible again at, run) of the runs of a queue, the first to be visible first."""
+    """Return a queue's runs as (visibility time, run key) pairs, earliest first."""
     found = []
     for key, _ in rows.scan(POP, b"v" + queue, limit=limit):
         until_ms, start, pop_ms = _VISIBLE.unpack_from(key, len(key) - _VISIBLE.size)
@@ -177,10 +177,10 @@ def runs_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, R
 
 
 def lowest_out(rows: RowChanges, queue: bytes, cursor: int) -> int:
-    """Returns an offset below which nothing is out, at most the cursor.
+    """Return a lower bound of the in-flight offsets, at most `cursor`.
 
-    Runs come in the order of their starts: none after the third has a lower offset out than the
-    third's start. Two are looked at closely, so that the floor follows consumers that keep up.
+    Runs are ordered by start, so the third run's start bounds all later runs. The first two runs
+    are examined bit by bit, which makes the floor exact for consumers that keep up.
     """
     for number, (key, raw) in enumerate(rows.scan(POP, b"r" + queue, limit=3)):
         low = _RUN.unpack_from(key, len(key) - _RUN.size)[0]
@@ -192,7 +192,7 @@ def lowest_out(rows: RowChanges, queue: bytes, cursor: int) -> int:
 
 
 def are_done(rows: RowReader | RowChanges, queue: bytes, start: int, bits: int) -> bool:
-    """Whether messages were given out and nobody holds them any more."""
+    """Return whether all given messages were popped and are no longer in flight."""
     row = queue_row(rows, queue)
     offsets = offsets_of(start, bits)
     if row is None or offsets[-1] >= row.cursor:
@@ -200,7 +200,7 @@ def are_done(rows: RowReader | RowChanges, queue: bytes, start: int, bits: int) 
     if offsets[-1] < row.floor:
         return True
     first = _run_key(queue, RunKey(max(0, offsets[0] - SPAN_MAX), 0))
-    # Each holds a message of at most three spans.
+    # Each relevant run has at least one message within a range of three spans.
     limit = min(row.run_count, 3 * SPAN_MAX)
     for key, raw in rows.scan(POP, b"r" + queue, start=first, limit=limit):
         run_start, _ = _RUN.unpack_from(key, len(key) - _RUN.size)
@@ -216,12 +216,12 @@ def are_done(rows: RowReader | RowChanges, queue: bytes, start: int, bits: int) 
 
 
 def put_queue(rows: RowChanges, queue: bytes, row: QueueRow) -> None:
-    """Stores how far a group has come."""
+    """Store a consumer group's pop progress in a queue."""
     rows.put(POP, b"q" + queue, _encode(row))
 
 
 def put_run(rows: RowChanges, queue: bytes, key: RunKey, run: RunRow) -> None:
-    """Stores a run that is new."""
+    """Store a new run and its index rows."""
     rows.put(POP, _run_key(queue, key), _encode(run))
     rows.put(POP, _visible_key(queue, key, run.until_ms), b"")
     if run.holder:
@@ -229,7 +229,10 @@ def put_run(rows: RowChanges, queue: bytes, key: RunKey, run: RunRow) -> None:
 
 
 def clear(rows: RowChanges, queue: bytes, key: RunKey, bits: int) -> int:
-    """Takes messages out of a run; returns the bitmap of those left, and ends an empty run."""
+    """Remove messages from a run, and delete the run if it becomes empty.
+
+    Return the bitmap of the remaining messages, or -1 if the run does not exist.
+    """
     run = run_row(rows, queue, key)
     if run is None:
         return -1
@@ -245,10 +248,10 @@ def clear(rows: RowChanges, queue: bytes, key: RunKey, bits: int) -> int:
 def set_time(
     rows: RowChanges, queue: bytes, key: RunKey, until_ms: int, holder: bytes
 ) -> RunRow | None:
-    """Sets when a run is visible again, and who keeps it; its handles stay valid.
+    """Set a run's visibility time and lease holder. Its receipt handles stay valid.
 
     Returns:
-        The run as it was, None if nothing of it is out.
+        The run before the change, or None if it does not exist.
     """
     run = run_row(rows, queue, key)
     if run is not None:
@@ -258,30 +261,30 @@ def set_time(
 
 
 def drop_runs(rows: RowChanges, queues: bytes) -> None:
-    """Forgets what is out of a queue, or of all whose keys begin like this."""
+    """Delete the runs of all queues whose keys start with `queues`."""
     for row, raw in rows.scan(POP, b"r" + queues, limit=_ROWS_MAX):
         at = len(row) - _RUN.size
         _delete_run(rows, row[1:at], RunKey(*_RUN.unpack_from(row, at)), _decode_run(raw))
 
 
 def begin_anew(rows: RowChanges, queue: bytes) -> None:
-    """Has popping begin anew from the consumer offset, also if that is where the floor was."""
+    """Make popping restart from the consumer offset, even if that equals the floor."""
     row = queue_row(rows, queue)
     if row is not None:
         put_queue(rows, queue, msgspec.structs.replace(row, floor=_MOVED))
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
-    """Forgets what is out of a topic that is deleted."""
+    """Delete the pop state of a deleted topic."""
     drop_runs(rows, TOPIC_ID.pack(topic_id))
     for key, _ in rows.scan(POP, b"q" + TOPIC_ID.pack(topic_id), limit=_ROWS_MAX):
         rows.delete(POP, key)
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Forgets what is out for a group that is deleted with its offsets.
+    """Delete the pop state of a consumer group that is deleted with its offsets.
 
-    Cost: a look at every queue from which any group has popped.
+    Cost: a scan of the queue rows of all consumer groups.
     """
     name = group_prefix(group.encode())
     at = 1 + TOPIC_ID.size

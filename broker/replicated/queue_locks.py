@@ -1,19 +1,19 @@
-"""Locks on queues, by which one consumer of a group at a time consumes a queue in order.
+"""Queue locks for ordered consumption: one member of a consumer group per queue.
 
-The table is replicated: a lock is granted, renewed and given back by log entries, so a new leader
-knows every lock that was granted, and a leader that has lost its office can grant none.
+Locks are granted, renewed and released by log entries. A new leader therefore knows every granted
+lock, and a deposed leader cannot grant any.
 
-Locks expire by a clock of their own, the *lock clock*. The leader reads it, it travels in the
-command, and every command moves it on in the table. Within a term it runs with the leader's
-monotonic clock, from where the table stands: wall clocks that differ between replicas cannot end a
-lock early, and the time of an election does not count. So a lock lives for at least 60 s of any
-leader's time after its last renewal, and a client that considers its own lock dead 30 s after it
-asked for the renewal never overlaps with the next owner.
+Locks expire by the *lock clock*. The leader puts its reading into each lock command, and applying
+the command advances the stored value. Within a term, the clock runs from the stored value at the
+rate of the leader's monotonic clock. Wall clock skew cannot end a lock early, and the time of an
+election does not count. A lock thus lasts for at least 60 s after its last renewal. A client that
+treats its lock as lost 30 s after requesting a renewal never overlaps with the next owner.
 
-Row in `locks`: group name and topic, each preceded by its length (u8), queue id u32 ->
-msgpack [client id, lock clock of the last renewal in ms]. The row b"\\0" holds the clock, u64.
+Row in `locks`: group name and topic, each preceded by its length (u8), queue id u32 -> msgpack
+[client id, lock clock of the last renewal in ms]. The row whose key is a single zero byte holds the
+clock, u64.
 
-Source: RocketMQ `RebalanceLockManager`, whose table lives and dies with one broker.
+Source: RocketMQ `RebalanceLockManager`, whose table exists only in one broker's memory.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _Ms = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class LockQueues(msgspec.Struct, frozen=True, array_like=True):
-    """Locks queues for a client or renews its locks. Result: the queues it now holds."""
+    """Command that acquires or renews a client's locks. Result: the queues granted."""
 
     group: _Name
     client_id: _Client
@@ -52,7 +52,7 @@ class LockQueues(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UnlockQueues(msgspec.Struct, frozen=True, array_like=True):
-    """Gives locks back; those of other clients stay. Result: how many were given back."""
+    """Command that releases a client's own locks. Result: the number released."""
 
     group: _Name
     client_id: _Client
@@ -60,7 +60,7 @@ class UnlockQueues(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LockRow(msgspec.Struct, frozen=True, array_like=True):
-    """Who holds a lock, and since when it was not renewed."""
+    """The owner of a lock and the time of its last renewal."""
 
     client_id: str
     renewed_ms: int
@@ -71,7 +71,7 @@ _decode = msgspec.msgpack.Decoder(LockRow).decode
 
 
 def apply_lock(rows: RowChanges, command: LockQueues) -> list[tuple[str, int]]:
-    """Grants what is free, expired or the client's own already."""
+    """Grant each requested lock that is free, expired or already owned by the client."""
     now_ms = max(command.now_ms, _clock(rows.get(LOCKS, _CLOCK_KEY)))
     rows.put(LOCKS, _CLOCK_KEY, _CLOCK.pack(now_ms))
     granted: list[tuple[str, int]] = []
@@ -93,7 +93,7 @@ def apply_lock(rows: RowChanges, command: LockQueues) -> list[tuple[str, int]]:
 
 
 def apply_unlock(rows: RowChanges, command: UnlockQueues) -> int:
-    """Removes the client's own locks."""
+    """Release the requested locks that the client owns."""
     count = 0
     for topic, queue_id in command.queues:
         key = lock_key(command.group, topic, queue_id)
@@ -105,12 +105,12 @@ def apply_unlock(rows: RowChanges, command: UnlockQueues) -> int:
 
 
 def lock_key(group: str, topic: str, queue_id: int) -> bytes:
-    """Returns the key of a queue's lock."""
+    """Return the key of a queue's lock."""
     return group_prefix(group.encode()) + group_prefix(topic.encode()) + _QUEUE_ID.pack(queue_id)
 
 
 def _prune(rows: RowChanges, group: str, now_ms: int) -> None:
-    """Forgets locks of clients that have long gone; nobody else may ever ask for their queues."""
+    """Delete a group's long-expired locks, which might otherwise never be overwritten."""
     for key, raw in rows.scan(LOCKS, group_prefix(group.encode()), limit=_PRUNED_MAX):
         if now_ms - _decode(raw).renewed_ms >= _PRUNE_AFTER_MS:
             rows.delete(LOCKS, key)
@@ -121,7 +121,7 @@ def _clock(raw: bytes | None) -> int:
 
 
 class LockClock:
-    """The leader's reading of the lock clock. Satisfies `RaftListener`."""
+    """The leader's reading of the lock clock. Implements `RaftListener`."""
 
     def __init__(self, rows: RowReader, clock: Clock) -> None:
         self._rows = rows
@@ -130,28 +130,28 @@ class LockClock:
         self._base_s = clock.monotonic()
 
     def now_ms(self) -> int:
-        """Returns the lock clock; meaningful while this replica serves as leader."""
+        """Return the lock clock. The value is meaningful only on the serving leader."""
         return self._base_ms + int((self._clock.monotonic() - self._base_s) * 1000)
 
     def any_held(self, group: str) -> bool:
-        """Tells whether members of a group hold locks now: it consumes in order."""
+        """Return whether a consumer group has unexpired locks, and thus consumes in order."""
         held, now_ms = self._rows.scan(LOCKS, group_prefix(group.encode())), self.now_ms()
         return any(now_ms - _decode(raw).renewed_ms < EXPIRY_MS for _, raw in held)
 
     def on_serving(self, term: int) -> None:
-        """Goes on from what the table says, which by now holds all that was ever granted."""
+        """Resume from the stored clock. All committed grants are applied by now."""
         self._base_ms = _clock(self._rows.get(LOCKS, _CLOCK_KEY))
         self._base_s = self._clock.monotonic()
 
     def on_stopped_serving(self) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
 
 def holder(rows: RowReader, group: str, topic: str, queue_id: int, now_ms: int) -> str | None:
-    """Returns the client that holds a queue's lock at a time of the lock clock, or None."""
+    """Return the client that owns a queue's lock at a lock clock time, or None."""
     raw = rows.get(LOCKS, lock_key(group, topic, queue_id))
     if raw is None:
         return None
@@ -165,12 +165,12 @@ def acceptable(
     broker_name: str,
     queue_count: Callable[[str], int],
 ) -> list[tuple[str, int]]:
-    """Returns, each once and in order, the queues that exist here and may be locked.
+    """Return the requested queues that exist in this broker group, in order, without repeats.
 
     Args:
-        queues: (topic, broker name, queue id) as asked for.
-        broker_name: This group's.
-        queue_count: Topic to the number of its queues, 0 if there is no such topic.
+        queues: The requested (topic, broker name, queue ID) tuples.
+        broker_name: The name of this broker group.
+        queue_count: Returns the number of queues of a topic, or 0 if it does not exist.
     """
     wanted = {
         (topic, queue_id): None

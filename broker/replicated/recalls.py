@@ -1,16 +1,16 @@
-"""Which delayed messages were recalled a short while ago.
+"""The table of recently recalled delayed messages.
 
-A client whose leader dies while it recalls a message asks the next one. By then the message does
-not wait any more: only who remembers can say whether it was recalled or delivered.
+If the leader fails during a recall, the client retries with the next leader. The timer may be gone
+by then, and only this table shows whether the message was recalled or delivered.
 
 Rows in `recalls`, kept for `KEPT_MS` of the group clock:
 
-    "r", name                  -> when, u64 in ms
-    "t", when u64 in ms, name  -> empty
+    "r", name                  -> recall time, u64 in ms
+    "t", time u64 in ms, name  -> empty
 
-A name is the BLAKE2b-128 of the topic the message was going to and of its unique key.
+A name is the BLAKE2b-128 hash of the message's target topic and unique key.
 
-Since `Level.THIRD_RELEASE`.
+Requires `Level.THIRD_RELEASE`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from broker.replicated.group_clock import clock_ms
 from store.state.feature_tables import RECALLS, RowChanges, RowReader
 
 KEPT_MS: Final = 600_000
-# More than one for each that is added: what is kept stays bounded by what comes in that time.
+# Each insert prunes several rows, so the table is bounded by the recalls within `KEPT_MS`.
 _PRUNED_MAX: Final = 4
 _NAME_BYTES: Final = 16
 _TIME: Final = Struct(">cQ")
@@ -31,7 +31,7 @@ _WHEN: Final = Struct(">Q")
 
 
 def note_recalled(rows: RowChanges, topic: bytes, unique_key: bytes) -> None:
-    """Remembers that a message was taken back, and forgets old ones."""
+    """Record a recall and prune expired records."""
     now_ms = clock_ms(rows) or 0
     name = _name(topic, unique_key)
     before = rows.get(RECALLS, b"r" + name)
@@ -47,7 +47,7 @@ def note_recalled(rows: RowChanges, topic: bytes, unique_key: bytes) -> None:
 
 
 def was_recalled(rows: RowReader, topic: str, unique_key: str) -> bool:
-    """Tells whether a message was taken back lately."""
+    """Return whether a message was recalled recently."""
     return rows.get(RECALLS, b"r" + _name(topic.encode(), unique_key.encode())) is not None
 
 

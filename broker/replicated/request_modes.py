@@ -1,7 +1,7 @@
-"""How the members of a group get the messages of a topic: by pulling, or by popping. Pure state.
+"""The request mode (pull or pop) of each consumer group and topic. No I/O.
 
-An operator sets it (SET_MESSAGE_REQUEST_MODE), a member whose queues the broker shares out learns
-it with them (QUERY_ASSIGNMENT). Where nothing was set, members pull.
+An operator sets the mode with SET_MESSAGE_REQUEST_MODE. Consumers that use broker-side assignment
+receive it with QUERY_ASSIGNMENT. The default is pull.
 
 Row in `pop`: "m", topic id u32, group name preceded by its length (u8) -> msgpack ModeRow.
 """
@@ -25,7 +25,7 @@ MODES: Final[dict[str, Mode]] = {"PULL": "PULL", "POP": "POP"}
 
 
 class SetRequestMode(msgspec.Struct, frozen=True, array_like=True):
-    """Sets the mode of a group in a topic. Result: whether the topic exists."""
+    """Command that sets a group's mode for a topic. Result: whether the topic exists."""
 
     group: _Name
     topic: _Name
@@ -34,12 +34,12 @@ class SetRequestMode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ModeRow(msgspec.Struct, frozen=True, array_like=True):
-    """A mode that was set.
+    """A stored request mode.
 
     Attributes:
         mode: PULL or POP.
-        share_queue_count: POP: with how many members after it a member shares its queues; 0 or
-            less: everybody pops from all.
+        share_queue_count: For POP, the number of following members with which a member shares its
+            queues. If 0 or less, all members pop from all queues.
     """
 
     mode: Mode = "PULL"
@@ -51,7 +51,7 @@ _decode = msgspec.msgpack.Decoder(ModeRow).decode
 
 
 def apply(batch: WriteBatch, command: SetRequestMode) -> bool:
-    """Sets a mode; with a topic that does not exist (any more), nothing happens."""
+    """Store a mode, unless the topic does not exist."""
     topic = batch.topic(command.topic)
     if topic is None:
         return False
@@ -61,21 +61,21 @@ def apply(batch: WriteBatch, command: SetRequestMode) -> bool:
 
 
 def request_mode(rows: RowReader, group: str, topic_id: int) -> ModeRow:
-    """Returns the mode of a group in a topic."""
+    """Return a consumer group's mode for a topic."""
     raw = rows.get(POP, _key(group, topic_id))
     return ModeRow() if raw is None else _decode(raw)
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
-    """Forgets the modes in a topic that is deleted."""
+    """Delete the modes of a deleted topic."""
     for key, _ in rows.scan(POP, b"m" + TOPIC_ID.pack(topic_id), limit=_MODES_MAX):
         rows.delete(POP, key)
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Forgets the modes of a group that is deleted with its offsets.
+    """Delete the modes of a consumer group that is deleted with its offsets.
 
-    Cost: a look at all modes that were set.
+    Cost: a scan of all stored modes.
     """
     name = group_prefix(group.encode())
     for key, _ in rows.scan(POP, b"m", limit=_MODES_MAX):

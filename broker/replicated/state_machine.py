@@ -1,14 +1,11 @@
-"""What committed log entries do to the state of a replica.
+"""The broker's state machine, which applies committed log entries to the state store.
 
-Applying is deterministic: it reads the entries and the store, no clock and no randomness, so all
-replicas come to the same state. It is total: every command that our leader can write has an
-effect or a defined refusal (as its result); anything else is a broken invariant and ends the
-process rather than letting replicas drift apart.
+Applying is deterministic: it reads only the entries and the store, never a clock or randomness, so
+all replicas reach the same state. It is also total: every command that a leader can write has
+either an effect or a rejection as its result. Anything else is a broken invariant, which stops the
+process before replicas can diverge.
 
-What commands do that belong to features with tables of their own.
-
-Each feature's module holds the records of its commands and what applying them does; here is what
-they have in common.
+Each feature's module defines its commands and their effects. This module dispatches to them.
 """
 
 from __future__ import annotations
@@ -65,7 +62,7 @@ from store.state.write_batch import WriteBatch
 
 _Queues = list[tuple[int, int]]
 
-# Where a leader says what the group clock is.
+# The field in which each command carries the leader's reading of the group clock.
 _GROUP_TIME: Final[dict[type[msgspec.Struct], str]] = {
     group_clock.TimeSeen: "now_ms",
     transaction_table.EndHalves: "now_ms",
@@ -99,15 +96,9 @@ _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]
 
 
 def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> object:
-    """Applies a feature's command; deterministic and total, as the state machine demands.
+    """Apply a feature's command and return its result, as documented with its record.
 
-    Args:
-        batch: What it changes.
-        command: Its record.
-        effects: Gets every queue in which a group was moved, and the time.
-
-    Returns:
-        The command's result, see its record.
+    `effects` receives changes to pending offset resets and to the group clock.
     """
     type_ = type(command)
     group_ms = getattr(command, _GROUP_TIME.get(type_, ""), 0)
@@ -121,7 +112,7 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
 
 
 def apply_rider(batch: WriteBatch, rider: Boarded) -> None:
-    """Applies what rides with messages that were stored."""
+    """Apply an attached command whose messages were stored."""
     if rider.kind == pop_commands.ENDED_RIDER:
         pop_commands.apply_rider(batch, rider)
     else:
@@ -129,14 +120,14 @@ def apply_rider(batch: WriteBatch, rider: Boarded) -> None:
 
 
 def topic_deleted(batch: WriteBatch, topic_id: int) -> None:
-    """Removes what features hold of a topic."""
+    """Delete all feature state of a deleted topic."""
     offset_resets.drop_topic(batch.rows, topic_id)
     pop_table.drop_topic(batch.rows, topic_id)
     request_modes.drop_topic(batch.rows, topic_id)
 
 
 def group_deleted(batch: WriteBatch, name: str) -> None:
-    """Removes what features hold of a group that is deleted with its offsets."""
+    """Delete all feature state of a consumer group that is deleted with its offsets."""
     offset_resets.drop_group(batch.rows, name)
     pop_table.drop_group(batch.rows, name)
     request_modes.drop_group(batch.rows, name)
@@ -147,21 +138,21 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Entry(Protocol):
-    """What is applied of a log entry; `dledger.raft.interfaces.LogEntry` is one."""
+    """The part of `dledger.raft.interfaces.LogEntry` that the state machine reads."""
 
     @property
     def index(self) -> int:
-        """Position in the log."""
+        """The entry's index in the log."""
         ...
 
     @property
     def term(self) -> int:
-        """The leader's term."""
+        """The term in which the entry was appended."""
         ...
 
     @property
     def body(self) -> Buffer:
-        """The command."""
+        """The encoded command."""
         ...
 
 
@@ -170,13 +161,13 @@ _ALL_STORED: Final = MessagesApplied()
 
 
 class StateDivergedError(StoreError):
-    """This replica's state is not the leader's, though the log is the same. It must be rebuilt."""
+    """This replica's state differs from the leader's for the same log. It must be rebuilt."""
 
     definite = True
 
 
 class BrokerStateMachine:
-    """Applies entries to a `StateStore`. Satisfies `dledger.raft.interfaces.StateMachine`."""
+    """State machine over a `StateStore`. Implements `dledger.raft.interfaces.StateMachine`."""
 
     def __init__(
         self,
@@ -185,22 +176,21 @@ class BrokerStateMachine:
         *,
         digest_entries: int = DIGEST_ENTRIES,
     ) -> None:
-        """Makes a state machine over a store.
+        """Create a state machine.
 
         Args:
-            store: Where the effects go.
-            digest_entries: A checkpoint of the digest is kept at every index that this divides.
-            on_applied: Called after every transaction that changed something, before `apply`
-                returns its results.
+            store: The state to which entries are applied.
+            on_applied: Called after each transaction with effects, before `apply` returns.
+            digest_entries: A digest checkpoint is stored at every multiple of this index.
 
         Raises:
-            StoreError: A newer program has written the state.
+            StoreError: The state has a feature level that this version does not support.
         """
         check_level(store.level)
         self._store = store
         self._on_applied = on_applied
         self._digest_entries = digest_entries
-        # As the rows have it: it would be read for every entry.
+        # Cached copy of the stored group clock, which every entry needs.
         self._clock_ms = clock_ms(store.rows)
         store.rows.on_replaced(self._state_replaced)
 
@@ -210,23 +200,24 @@ class BrokerStateMachine:
         return self._store.applied_index
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
-        """Applies consecutive entries in one transaction.
+        """Apply consecutive entries in one transaction.
 
-        Entries up to the applied index are skipped with the result None: their effects are
-        stored already.
+        Entries at or below the applied index are skipped, with the result None.
 
         Returns:
-            One result per entry; see the records in `commands`. None for Raft's own entries.
+            One result per entry, as documented with each command. None for Raft's own entries.
 
         Raises:
-            DiskFullError: Nothing was applied; the same call may be made again.
-            InvariantError: A command is malformed or entries are not consecutive.
-            StateDivergedError: The leader's state is another one.
+            DiskFullError: Nothing was applied. The call may be repeated.
+            InvariantError: A command is malformed, or the entries are not consecutive.
+            StateDivergedError: This replica's digest differs from the leader's.
 
-        Durability: effects and applied index are written, together.
+        Durability: the effects and the applied index are written atomically, but not synced.
         """
         effects = AppliedEffects(clock_ms=self._clock_ms)
         held = self._store.applied_index
+        # Each entry takes effect exactly once. After a snapshot is installed, the state is ahead of
+        # the log, and Raft may pass entries that the state already includes.
         at = 0 if not entries else min(max(0, held + 1 - entries[0].index), len(entries))
         results: list[object] = [None] * at
         if at == len(entries):
@@ -235,7 +226,10 @@ class BrokerStateMachine:
         with self._store.write() as batch:
             while len(results) < len(entries):
                 results += self._apply_some(batch, entries, len(results), effects)
+            # Same transaction as the effects: after a crash, replay resumes at the right entry.
             batch.set_applied(entries[-1].index, entries[-1].term)
+        # Update memory only after the commit, so that a retry after DiskFullError starts from the
+        # same state.
         self._clock_ms = effects.clock_ms
         if self._on_applied is not None and (
             effects.queues
@@ -256,7 +250,8 @@ class BrokerStateMachine:
 
     def _check_order(self, first: Entry, last: Entry, count: int) -> None:
         index, term = self._store.applied_index, self._store.applied_term
-        # The first entry of every log is Raft's own and is never handed to be applied.
+        # A gap would silently lose committed entries. The only exception is index 1, which belongs
+        # to Raft and is never passed to the state machine.
         follows = first.index == index + 1 or (index == 0 and first.index == 2)
         invariant(
             follows and last.index == first.index + count - 1 and term <= first.term <= last.term,
@@ -272,9 +267,9 @@ class BrokerStateMachine:
     def _apply_some(
         self, batch: WriteBatch, entries: Sequence[Entry], at: int, effects: AppliedEffects
     ) -> list[object]:
-        """Applies the entry at this place, and more if they are alike; returns the results."""
+        """Apply the entry at `at`, or a run of single-message entries; return the results."""
         index = entries[0].index + at
-        # A checkpoint is of the state after one entry, so nothing is taken together beyond it.
+        # All replicas must checkpoint at the same index, so a bulk apply never crosses one.
         until_checkpoint = -index % self._digest_entries + 1
         results: list[object] = []
         if batch.level >= Level.SECOND_RELEASE:
@@ -292,6 +287,8 @@ class BrokerStateMachine:
 
 def _check_digest(batch: WriteBatch, index: int, digest: bytes) -> None:
     own = batch.digest_at(index)
+    # A replica may no longer have this checkpoint; that proves nothing. A different digest means
+    # that it would serve different data for the same log, so it must stop.
     if own is not None and own != digest:
         raise StateDivergedError(
             f"the state after entry {index} is not the leader's ({own.hex()}, leader "
@@ -300,7 +297,7 @@ def _check_digest(batch: WriteBatch, index: int, digest: bytes) -> None:
 
 
 def messages_of(body: Buffer) -> Buffer | None:
-    """Returns the MESSAGES command in a log entry, whatever stands around it; None without one."""
+    """Return the MESSAGES command contained in a log entry, or None if there is none."""
     type_ = body[0]
     if type_ == CommandType.MESSAGES:
         return body
@@ -310,11 +307,13 @@ def messages_of(body: Buffer) -> Buffer | None:
 
 
 def _apply_entry(batch: WriteBatch, entry: Entry, effects: AppliedEffects) -> object:
-    """Applies an entry and takes it into the digest."""
+    """Apply one entry and update the digest."""
     body = entry.body
     effects.runs, effects.places = [], []
     result = _apply_body(batch, entry.index, body, effects)
     is_stored = result is _ALL_STORED and body[0] == CommandType.MESSAGES
+    # The digest algorithm depends on the feature level, not on the running version, so that old and
+    # new replicas agree during an upgrade. Raft's own entries are not hashed.
     if is_stored and batch.level >= Level.SECOND_RELEASE:
         batch.set_digest(after_messages(batch.digest, effects.places))
     elif body[0] >= RAFT_TYPES_END:
@@ -337,6 +336,8 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
         if batch.level >= Level.THIRD_RELEASE:
             effects.clock_moved(move_on(batch.rows, riders[0].time_ms))
         for rider in riders:
+            # An attached command takes effect if and only if its messages were stored. Otherwise a
+            # transaction could end, or a popped message be acked, without its copy.
             if rider.topic_id not in applied.missing_topic_ids:
                 apply_rider(batch, rider)
         return applied
@@ -360,7 +361,7 @@ def _apply_messages(
         offset_max = append(topic_id, queue_id, first_queue_offset, units)
         note((topic_id, queue_id, offset_max))
         if offset_max is None:
-            # Proposed before its topic was deleted, applied after.
+            # The topic was deleted between the proposal and the apply.
             missing.append(topic_id)
         else:
             queues[topic_id, queue_id] = offset_max
@@ -371,8 +372,8 @@ def _apply_messages(
         records = _without_topics(group, set(missing)) if missing else group.records
         batch.put_keys(group.key_bytes, records)
     if command.limits is not None:
-        # The leader has looked for repetitions before it gave the entry its place; here its
-        # decision is only noted, so that replicas cannot come to different ones.
+        # The leader deduplicated these sends before it assigned their offsets. Replicas only record
+        # them, so they cannot decide differently.
         batch.record_sends(
             command.sends,
             limits=command.limits,
@@ -384,7 +385,7 @@ def _apply_messages(
 
 
 def _without_topics(group: KeyGroup, topic_ids: set[int]) -> bytes:
-    """Returns the records of other topics; a deleted topic's could not be removed any more."""
+    """Filter out the index records of deleted topics, which could never be removed later."""
     records = Struct(f"{group.key_bytes + keys.KEY_VALUE_BYTES}s").iter_unpack(group.records)
     return b"".join(
         record for (record,) in records if keys.TOPIC_ID.unpack_from(record)[0] not in topic_ids
@@ -395,6 +396,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
     match command:
         case PutTopic(config, only_create):
             topic = batch.topic(config.name)
+            # Automatic creation must not overwrite a topic that was created after the proposal.
             if topic is None or not only_create:
                 effects.topics.append(config.name)
                 topic = batch.put_topic(config)
@@ -406,9 +408,11 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             if topic is None:
                 return False
             effects.topics.append(name)
+            # Earlier entries of this batch may have written the topic. Do not report its queues.
             for queue in [queue for queue in effects.queues if queue[0] == topic.topic_id]:
                 del effects.queues[queue]
             if batch.level >= Level.SECOND_RELEASE:
+                # Before the deletion, while the queues' end offsets can still be read.
                 end_life(batch, topic)
             topic_deleted(batch, topic.topic_id)
             return batch.delete_topic(name)
@@ -426,6 +430,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
                 effects.groups.append(name)
             return existed
         case CommitOffsets():
+            # A commit that raced with an offset reset must not undo the reset.
             stored = batch.put_consumer_offsets(without_overtaken(batch, offsets_of(command)))
             effects.offsets_stored += stored
             return stored
@@ -437,10 +442,12 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             _check_digest(batch, index, digest)
             return None
         case RaiseLevel(level):
+            # Stop rather than apply later entries with an outdated meaning.
             check_level(level)
             batch.raise_level(level)
             return None
         case TrimLog(physical_offset):
+            # Only record the boundary. Each replica deletes files later, when it is safe.
             batch.set_retained(physical_offset)
             return None
         case _:

@@ -1,16 +1,16 @@
-"""What the log says about timers: parking, delivering and cancelling. Pure but for the batch.
+"""Commands that park, deliver and cancel delayed messages. No I/O except the write batch.
 
-A delayed message is *parked*: an ordinary MESSAGES command stores it in one of the parking topics
-(`SCHEDULE_TOPIC_XXXX`, a queue per delay level, or `rmq_sys_wheel_timer`). The tag hash of its
-ConsumeQueue unit is its delivery time in ms, as in RocketMQ, and tells every replica to add a
-timer. The leader proposes everything else; all integers are big-endian:
+A delayed message is *parked*: an ordinary MESSAGES command stores it in a parking topic, either
+`SCHEDULE_TOPIC_XXXX` (one queue per delay level) or `rmq_sys_wheel_timer`. As in RocketMQ, the tag
+hash of its ConsumeQueue unit holds the delivery time in ms. Every replica adds a timer for that
+time. The leader proposes the other two commands. All integers are big-endian:
 
     DELIVER_TIMERS   0x20 u8 | version 1 u8 | 0 u16 | count N u32 | 16*N timer keys | MESSAGES
     CANCEL_TIMERS    0x21 u8 | version 1 u8 | 0 u16 | count N u32 | 16*N timer keys
 
-DELIVER_TIMERS removes its timers and stores their messages in the queues they are meant for, or
-does nothing at all if one of its timers is gone: a timer is delivered once, whoever proposes it
-how often. CANCEL_TIMERS removes those of its timers that are still there.
+DELIVER_TIMERS removes its timers and stores their messages in the target queues. If any of its
+timers is gone, it does nothing, so a timer is delivered once however often it is proposed.
+CANCEL_TIMERS removes those of its timers that still exist.
 """
 
 from __future__ import annotations
@@ -41,41 +41,41 @@ Buffer = bytes | bytearray | memoryview
 
 
 class TimersDelivered(NamedTuple):
-    """Result of DELIVER_TIMERS: `messages` is None if nothing was done, for a timer was gone."""
+    """Result of DELIVER_TIMERS. `messages` is None if a timer was gone and nothing changed."""
 
     messages: MessagesApplied | None
 
 
 class TimersCancelled(NamedTuple):
-    """Result of CANCEL_TIMERS: the names of the timers that it removed."""
+    """Result of CANCEL_TIMERS: the keys of the removed timers."""
 
     removed: tuple[bytes, ...]
 
 
 def deliver_prefix(timer_keys: Sequence[bytes]) -> bytes:
-    """Returns what stands before the MESSAGES command in a DELIVER_TIMERS command."""
+    """Encode the part of a DELIVER_TIMERS command that precedes its MESSAGES command."""
     return _encode(CommandType.DELIVER_TIMERS, timer_keys)
 
 
 def encode_cancel(timer_keys: Sequence[bytes]) -> bytes:
-    """Returns a CANCEL_TIMERS command."""
+    """Encode a CANCEL_TIMERS command."""
     return _encode(CommandType.CANCEL_TIMERS, timer_keys)
 
 
 def _encode(type_: CommandType, timer_keys: Sequence[bytes]) -> bytes:
     invariant(
-        0 < len(timer_keys) <= TIMERS_PER_COMMAND_MAX, "timers in a command", n=len(timer_keys)
+        0 < len(timer_keys) <= TIMERS_PER_COMMAND_MAX, "invalid timer count", n=len(timer_keys)
     )
     return HEAD.pack(type_, VERSION, 0, len(timer_keys)) + b"".join(timer_keys)
 
 
 def is_timer_command(type_: int) -> bool:
-    """Says whether a command's first byte makes it one of this module's."""
+    """Return whether a type byte is DELIVER_TIMERS or CANCEL_TIMERS."""
     return type_ in (CommandType.DELIVER_TIMERS, CommandType.CANCEL_TIMERS)
 
 
 def parking_topic_ids(batch: WriteBatch) -> tuple[int, ...]:
-    """Returns the numbers of the parking topics, as far as they exist."""
+    """Return the IDs of the parking topics that exist."""
     found = (batch.topic(SCHEDULE_TOPIC), batch.topic(TIMER_TOPIC))
     return tuple(topic.topic_id for topic in found if topic is not None)
 
@@ -83,7 +83,7 @@ def parking_topic_ids(batch: WriteBatch) -> tuple[int, ...]:
 def apply_parked(
     batch: WriteBatch, run: Run, command: MessagesCommand, effects: AppliedEffects
 ) -> None:
-    """Adds a timer for every message of a run of a parking topic."""
+    """Add a timer for each message of a run in a parking topic."""
     first = keys.UNIT.unpack_from(command.runs[0].units)[0]
     for physical_offset, size, deliver_ms in keys.UNIT.iter_unpack(run.units):
         at = physical_offset - first
@@ -101,10 +101,10 @@ def apply(
     effects: AppliedEffects,
     apply_messages: Callable[[WriteBatch, int, Buffer, AppliedEffects], MessagesApplied],
 ) -> TimersDelivered | TimersCancelled:
-    """Applies a command about timers.
+    """Apply a DELIVER_TIMERS or CANCEL_TIMERS command.
 
     Raises:
-        InvariantError: It is malformed.
+        InvariantError: The command is malformed.
     """
     view = memoryview(body)
     type_, timer_keys, rest = _decode(view)
@@ -118,18 +118,18 @@ def apply(
 
 
 def messages_of(body: Buffer) -> memoryview | None:
-    """Returns the MESSAGES command in a command about timers, None if it stores none."""
+    """Return the MESSAGES command inside DELIVER_TIMERS, or None for CANCEL_TIMERS."""
     type_, _, rest = _decode(memoryview(body))
     return rest if type_ == CommandType.DELIVER_TIMERS else None
 
 
 def unique_key_of(stored: Buffer) -> bytes:
-    """Returns the unique key of a stored message; empty if it has none."""
+    """Return the unique key of a stored message, or empty bytes if it has none."""
     return get_property(stored_properties(stored), _UNIQUE_KEY) or b""
 
 
 def _remove(batch: WriteBatch, key: bytes) -> Buffer | None:
-    """Removes a timer; returns the message that waited, None if there is none."""
+    """Remove a timer and return its message, or None if the timer does not exist."""
     stored = batch.timers.stored(key)
     if stored is not None:
         batch.timers.remove(key, unique_key_of(stored))
@@ -149,7 +149,7 @@ def _decode(view: memoryview) -> tuple[int, list[bytes], memoryview]:
         raise InvariantError(f"torn timer command of {len(view)} bytes")
     type_, version, _, count = HEAD.unpack_from(view)
     stop = HEAD.size + count * TIMER_KEY_BYTES
-    # A cancellation ends with its timers; a delivery goes on with messages.
+    # CANCEL_TIMERS ends after its timer keys; DELIVER_TIMERS continues with messages.
     fits = stop == len(view) if type_ == CommandType.CANCEL_TIMERS else stop < len(view)
     if version != VERSION or not 0 < count <= TIMERS_PER_COMMAND_MAX or not fits:
         head = bytes(view[: HEAD.size]).hex()

@@ -1,12 +1,12 @@
-"""Lives of topics: where the queues of one that is created again begin.
+"""Topic generations: the start offsets of a topic that is deleted and created again.
 
-A topic that was deleted may be created again while consumers, receipts, and offsets kept elsewhere
-still point into the old one. So the queues of the new one go on where the old ones ended, at the
-next full chunk. A position of an earlier life then lies before the first message, as if retention
-had removed what was there, and whoever reads on from it gets the new topic whole.
+Consumers, receipt handles and externally stored offsets may still point into the deleted topic. The
+new generation's queues therefore continue after the old offsets, at the next chunk boundary. An old
+offset is then below the queue's minimum, as it would be after retention, and a consumer that
+resumes from it reads the whole new topic.
 
-Row in `topic_lives`: topic name -> msgpack of `Lives`. Of deleted topics the newest `LIVES_MAX`
-are remembered.
+Row in `topic_lives`: topic name -> msgpack `TopicGeneration`. The newest `GENERATIONS_MAX` rows are
+kept.
 """
 
 from __future__ import annotations
@@ -27,12 +27,13 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Lives(msgspec.Struct, frozen=True, array_like=True):
-    """The lives of a topic that was deleted at least once.
+    """The latest generation of a topic that was deleted at least once.
 
     Attributes:
-        topic_id: Of the newest one.
-        starts: By queue, where the newest one begins; if it has ended, where the next one will.
-        groups: Those that had offsets when the one before ended.
+        topic_id: The ID of the latest generation.
+        starts: Each queue's first offset in the latest generation or, if that was deleted, in the
+            next generation.
+        groups: The consumer groups that had offsets when the topic was last deleted.
     """
 
     topic_id: int
@@ -44,7 +45,7 @@ _decode = msgspec.msgpack.Decoder(Lives).decode
 
 
 def end_life(batch: WriteBatch, topic: TopicConfig) -> None:
-    """Remembers a topic that is about to be deleted."""
+    """Record the end offsets and consumer groups of a topic that is about to be deleted."""
     rows, name = batch.rows, topic.name.encode()
     known = lives_of(rows, topic.name)
     starts = dict(enumerate(known.starts))
@@ -62,7 +63,7 @@ def end_life(batch: WriteBatch, topic: TopicConfig) -> None:
 
 
 def begin_life(batch: WriteBatch, topic: TopicConfig) -> None:
-    """Lets the queues begin that a topic has got, by its creation or a change."""
+    """Set the start offsets of the new queues of a created or updated topic."""
     lives = lives_of(batch.rows, topic.name)
     if not lives.topic_id:
         return
@@ -76,7 +77,7 @@ def begin_life(batch: WriteBatch, topic: TopicConfig) -> None:
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Forgets a group that is deleted with its offsets."""
+    """Remove a consumer group that is deleted with its offsets from all generations."""
     for key, value in rows.scan(TOPIC_LIVES, b"", limit=LIVES_MAX):
         lives = _decode(value)
         if group in lives.groups:
@@ -85,12 +86,12 @@ def drop_group(rows: RowChanges, group: str) -> None:
 
 
 def first_offset(rows: RowReader, topic: str, queue_id: int) -> int:
-    """Returns where the present life of a topic's queue began."""
+    """Return a queue's first offset in the topic's current generation."""
     starts = lives_of(rows, topic).starts
     return starts[queue_id] if 0 <= queue_id < len(starts) else 0
 
 
 def lives_of(rows: RowReader | RowChanges, topic: str) -> Lives:
-    """Returns the lives of a topic; none if it was never deleted, or that is forgotten."""
+    """Return a topic's generation record, or an empty record if none is stored."""
     value = rows.get(TOPIC_LIVES, topic.encode())
     return Lives(0, []) if value is None else _decode(value)

@@ -1,23 +1,23 @@
-"""Transactions: half messages that are open, and what became of those that ended. Pure state.
+"""The table of open transactions and recent transaction outcomes. No I/O.
 
-A half message is stored in RMQ_SYS_TRANS_HALF_TOPIC, which nobody can read, by the same log entry
-that opens its transaction. Committing stores the real message and ends the transaction, again by
-one entry: so a commit takes effect once, however often it is asked for. How a transaction ended is
-remembered for an hour, to tell a repeated end from a contradicting one.
+One log entry stores a half message in RMQ_SYS_TRANS_HALF_TOPIC, which consumers cannot read, and
+opens its transaction. Another entry stores the real message and ends the transaction, so a commit
+takes effect once however often it is requested. The outcome is kept for an hour, to distinguish a
+duplicate END_TRANSACTION from a conflicting one.
 
 Rows in `transactions`:
 
     "h", queue offset u64 of the half message -> msgpack HalfRow
-    "d", due time u64 in ms, queue offset u64 -> empty: when to ask the producer, in order
+    "d", due time u64 in ms, queue offset u64 -> empty: index by the time of the next check
     "e", queue offset u64 -> msgpack EndRow
-    "m", queue offset u64 -> the half message as stored, once the log may drop it
+    "m", queue offset u64 -> a copy of the half message, once retention may delete it
 
-Times are of the group clock (`group_time`), as in the commands; before level 2 they were of the
-leader's wall clock.
+All times are group clock times (see `group_clock`). Before feature level 2, they were the leader's
+wall clock times.
 
-Source: RocketMQ `TransactionalMessageServiceImpl`, `EndTransactionProcessor`. We differ: open half
-messages are rows instead of op messages; a check does not store the half message again; and a
-check that could be sent to nobody does not count.
+Source: RocketMQ `TransactionalMessageServiceImpl`, `EndTransactionProcessor`. Unlike in RocketMQ,
+transactions are tracked in rows rather than op messages, a check does not store the half message
+again, and a check that reaches no producer is not counted.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ _U62 = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class RiderKind(IntEnum):
-    """Riders of transactions."""
+    """The kinds of attached command that transactions use."""
 
     OPEN_HALF = 1
     END_HALF = 2
 
 
 class Outcome(IntEnum):
-    """How a transaction ended."""
+    """The outcome of a transaction."""
 
     COMMITTED = 1
     ROLLED_BACK = 2
@@ -63,11 +63,11 @@ class HalfRow(msgspec.Struct, frozen=True, array_like=True):
     """An open transaction.
 
     Attributes:
-        physical_offset, size_bytes: Where the half message lies.
-        group: The producer group that is asked and may end it.
-        stored_ms: When it was stored.
-        due_ms: When the producer is asked next.
-        checks: How often it was asked.
+        physical_offset, size_bytes: The location of the half message.
+        group: The producer group that receives checks and may end the transaction.
+        stored_ms: The time at which the half message was stored.
+        due_ms: The time of the next check.
+        checks: The number of checks sent so far.
     """
 
     physical_offset: int
@@ -87,23 +87,23 @@ class EndRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EndHalves(msgspec.Struct, frozen=True, array_like=True):
-    """Ends transactions without storing anything. Result: which were open, in order."""
+    """Command that ends transactions without a message. Result: whether each was open."""
 
     now_ms: _U62
     ends: list[tuple[_U62, int]]
 
 
 class ChecksSent(msgspec.Struct, frozen=True, array_like=True):
-    """Sets when transactions are looked at next, and counts checks. Result: None."""
+    """Command that counts sent checks and schedules the next ones. Result: None."""
 
     due_ms: _U62
     halves: list[tuple[_U62, bool]]
 
 
 class KeepHalves(msgspec.Struct, frozen=True, array_like=True):
-    """Keeps half messages that are about to leave the log with their transactions open.
+    """Command that copies open half messages into the table before retention deletes them.
 
-    Since `Level.SECOND_RELEASE`. Result: None.
+    Requires `Level.SECOND_RELEASE`. Result: None.
     """
 
     messages: list[tuple[_U62, bytes]]
@@ -115,22 +115,22 @@ _decode_end = msgspec.msgpack.Decoder(EndRow).decode
 
 
 def open_rider(group: str, immunity_ms: int) -> Rider:
-    """Returns the rider that opens a transaction with the half message it rides with.
+    """Return the attached command that opens a transaction for its half message.
 
     Args:
-        group: Producer group.
-        immunity_ms: How long after storing the producer is not asked.
+        group: The producer group.
+        immunity_ms: The time from storing the half message to the first check.
     """
     return Rider(RiderKind.OPEN_HALF, _OPEN.pack(min(immunity_ms, 0xFFFF_FFFF)) + group.encode())
 
 
 def end_rider(half_offset: int, outcome: Outcome) -> Rider:
-    """Returns the rider that ends a transaction with the message it rides with."""
+    """Return the attached command that ends a transaction when its message is stored."""
     return Rider(RiderKind.END_HALF, _END.pack(outcome, half_offset))
 
 
 def apply_rider(rows: RowChanges, rider: Boarded) -> None:
-    """Opens or ends a transaction."""
+    """Apply an attached command that opens or ends a transaction."""
     if rider.kind == RiderKind.OPEN_HALF:
         (immunity_ms,) = _OPEN.unpack_from(rider.payload)
         half = HalfRow(
@@ -147,14 +147,14 @@ def apply_rider(rows: RowChanges, rider: Boarded) -> None:
 
 
 def apply_end(rows: RowChanges, command: EndHalves) -> list[bool]:
-    """Ends transactions that are open."""
+    """End the given transactions, and return whether each was open."""
     return [
         _end(rows, half_offset, outcome, command.now_ms) for half_offset, outcome in command.ends
     ]
 
 
 def apply_checks(rows: RowChanges, command: ChecksSent) -> None:
-    """Puts off open transactions; those that ended meanwhile stay ended."""
+    """Reschedule the checks of the given transactions, skipping any that have ended."""
     for half_offset, counts in command.halves:
         raw = rows.get(TRANSACTIONS, _OFFSET.pack(b"h", half_offset))
         if raw is None:
@@ -167,39 +167,35 @@ def apply_checks(rows: RowChanges, command: ChecksSent) -> None:
 
 
 def apply_keep(rows: RowChanges, command: KeepHalves) -> None:
-    """Stores half messages until their transactions end; those that ended meanwhile are not."""
+    """Store copies of half messages, skipping transactions that have ended."""
     for half_offset, stored in command.messages:
         if open_half(rows, half_offset) is not None:
             rows.put(TRANSACTIONS, _OFFSET.pack(b"m", half_offset), stored)
 
 
 def kept_message(rows: RowReader, half_offset: int) -> bytes | None:
-    """Returns an open transaction's half message if the log may have dropped it, else None."""
+    """Return the table's copy of an open transaction's half message, or None."""
     return rows.get(TRANSACTIONS, _OFFSET.pack(b"m", half_offset))
 
 
 def halves_before(
     rows: RowReader, physical_offset: int, *, start: int = 0, limit: int
 ) -> list[tuple[int, HalfRow]]:
-    """Returns open transactions whose half messages lie before a place in the log, in order.
+    """Return open transactions whose half messages precede a physical offset, in order.
 
-    Args:
-        rows: The state.
-        physical_offset: The place.
-        start: Queue offset to begin with.
-        limit: At most so many.
+    The scan begins at the queue offset `start` and returns at most `limit` transactions.
     """
     found = []
     for key, raw in rows.scan(TRANSACTIONS, b"h", start=_OFFSET.pack(b"h", start), limit=limit):
         half = _decode_half(raw)
         if half.physical_offset >= physical_offset:
-            break  # they lie in the log as in their queue
+            break  # physical offsets increase with queue offsets
         found.append((_OFFSET.unpack(key)[1], half))
     return found
 
 
 def open_half(rows: RowReader | RowChanges, half_offset: int) -> HalfRow | None:
-    """Returns the open transaction of a half message's queue offset, or None."""
+    """Return the open transaction at a half message's queue offset, or None."""
     if half_offset < 0:
         return None
     raw = rows.get(TRANSACTIONS, _OFFSET.pack(b"h", half_offset))
@@ -207,7 +203,7 @@ def open_half(rows: RowReader | RowChanges, half_offset: int) -> HalfRow | None:
 
 
 def ended_half(rows: RowReader, half_offset: int) -> EndRow | None:
-    """Returns how a transaction ended, None if it did not or that was long ago."""
+    """Return a transaction's outcome, or None if it has not ended or the record expired."""
     if half_offset < 0:
         return None
     raw = rows.get(TRANSACTIONS, _OFFSET.pack(b"e", half_offset))
@@ -215,9 +211,9 @@ def ended_half(rows: RowReader, half_offset: int) -> EndRow | None:
 
 
 def due_halves(rows: RowReader, now_ms: int, limit: int) -> list[tuple[int, HalfRow]]:
-    """Returns the open transactions that are due, the longest due first.
+    """Return the open transactions that are due for a check, most overdue first.
 
-    Cost: of those returned, however many are open.
+    Cost: proportional to `limit`, not to the number of open transactions.
     """
     found: list[tuple[int, HalfRow]] = []
     for key, _ in rows.scan(TRANSACTIONS, b"d", limit=limit):
@@ -244,7 +240,7 @@ def _end(rows: RowChanges, half_offset: int, outcome: int, now_ms: int) -> bool:
     rows.delete(TRANSACTIONS, _DUE.pack(b"d", half.due_ms, half_offset))
     row = EndRow(outcome, now_ms, half.physical_offset)
     rows.put(TRANSACTIONS, _OFFSET.pack(b"e", half_offset), _encode(row))
-    # More than one for each that is added: what is kept stays bounded by an hour's transactions.
+    # Each insert prunes several rows, so the table is bounded by one hour's transactions.
     for key, raw in rows.scan(TRANSACTIONS, b"e", limit=_ENDS_PRUNED_MAX):
         if now_ms - _decode_end(raw).ended_ms >= ENDS_KEPT_MS:
             rows.delete(TRANSACTIONS, key)

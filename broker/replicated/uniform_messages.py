@@ -1,4 +1,4 @@
-"""Messages of one request that are alike, on their way into the log by column."""
+"""Column-wise encoding of uniform batches for the MESSAGES command."""
 
 from __future__ import annotations
 
@@ -14,28 +14,21 @@ UNIQUE_KEY_BYTES_MAX: Final = keys.KEY_BYTES_MAX
 
 
 class MessageRun:
-    """What is appended of a batch of messages that differ in body and unique key only.
+    """A batch of messages that differ only in body and unique key.
 
-    It says the same as an `EncodedMessage` for each of them would.
+    It is equivalent to a list with one `EncodedMessage` per message.
 
     Attributes:
-        tag_hash: Of the tag of all of them, 0 without one.
-        unique_keys: One for each message.
-        stored_bytes: Of all messages.
-        stem_bytes: Length of the index key of each, without the physical offset.
+        tag_hash: Hash of the common tag, or 0 if there is no tag.
+        unique_keys: The unique key of each message.
+        stored_bytes: Total size of the messages.
+        stem_bytes: Length of each index key, excluding the physical offset.
     """
 
     __slots__ = ("_stored", "stem_bytes", "stored_bytes", "tag_hash", "unique_keys")
 
     def __init__(self, stored: StoredRun, tag_hash: int, unique_keys: Sequence[bytes]) -> None:
-        """Makes a run.
-
-        Args:
-            stored: The messages.
-            tag_hash: Of the tag of all of them, 0 without one.
-            unique_keys: One for each message, all of one length and not longer than
-                `UNIQUE_KEY_BYTES_MAX`.
-        """
+        """All `unique_keys` must have the same length, at most `UNIQUE_KEY_BYTES_MAX`."""
         self._stored = stored
         self.tag_hash = tag_hash
         self.unique_keys = unique_keys
@@ -51,23 +44,23 @@ class MessageRun:
         return self._stored.sizes[0]
 
     def positions(self, first: int) -> list[int]:
-        """Returns the physical offset of each message, if the first one is at this."""
+        """Return the physical offset of each message, given that of the first."""
         return self._stored.positions(first)
 
     def pieces(
         self, first_queue_offset: int, positions: Sequence[int], store_timestamp_ms: int
     ) -> Iterator[bytes]:
-        """Yields the messages as stored, in pieces."""
+        """Yield the pieces that make up the stored messages."""
         return self._stored.pieces(first_queue_offset, positions, store_timestamp_ms)
 
     def units(self, positions: Iterable[int]) -> Iterator[bytes]:
-        """Yields the ConsumeQueue unit of each message."""
+        """Yield the ConsumeQueue unit of each message."""
         return map(keys.UNIT.pack, positions, self._stored.sizes, repeat(self.tag_hash))
 
     def index_records(
         self, topic_id: int, positions: Iterable[int], store_timestamp_ms: int
     ) -> Iterator[bytes]:
-        """Yields the key index record of each message."""
+        """Yield the key index record of each message."""
         key_bytes = len(self.unique_keys[0])
         stem = keys.key_stem(topic_id, self.unique_keys[0], unique=True)
         record = Struct(f">{keys.STEM_HEAD.size}s{key_bytes}sQQ")

@@ -1,6 +1,7 @@
-"""Users and their rules, as far as the log knows them: rows that the leader has checked.
+"""The command that changes users and their access rules.
 
-What the rows mean is known to `broker.access`; no replica has to understand them to apply them.
+The leader validates the rows, and `broker.access` interprets them. Replicas apply them as opaque
+bytes.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ _Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=500)]
 
 
 class ChangeAccess(msgspec.Struct, frozen=True, array_like=True):
-    """Puts rows, and removes those whose value is empty. Result: how many changed."""
+    """Command that stores rows; an empty value deletes one. Result: the number changed."""
 
     rows: list[tuple[_Key, bytes]]
 
 
 def apply_access(rows: RowChanges, command: ChangeAccess) -> int:
-    """Applies a `ChangeAccess`; deterministic."""
+    """Apply `ChangeAccess` and return the number of rows changed."""
     changed = 0
     for key, value in command.rows:
         held = rows.get(ACCESS, key)
