@@ -38,7 +38,7 @@ class Sweep(NamedTuple):
 class StateTables(Struct):
     """The in-memory tables of a `StateStore`, replaced as a whole after each commit.
 
-    `bounds` and `producers` can be large, so a commit updates them in place instead.
+    `bounds` and `lanes` (the producer state) can be large, so a commit updates them in place.
     """
 
     applied_index: int = 0
