@@ -47,7 +47,7 @@ class UnreadWatch:
         self._offsets: dict[tuple[int, int], list[tuple[str, int]]] = {}
         self._lost: Counter[tuple[str, str]] = Counter()
 
-    async def look(self) -> None:
+    async def load_offsets(self) -> None:
         """Load the consumer offsets, skipping groups that have left the topic."""
         store, has_left = self._context.store, self._context.clients.has_left
         for number, group in enumerate(store.groups_with_offsets(), 1):
@@ -330,7 +330,7 @@ class Retention:
         old = by_age(bytes_max=0, bytes_short=0, index_max=applied, now_ms=now_ms)
         is_for_room = boundary > (old or 0) and bytes_short > 0
         unread = UnreadWatch(self._context)
-        await unread.look()
+        await unread.load_offsets()
         count = await self._trim_queues(boundary, unread)
         why = "the disk is nearly full" if is_for_room else "retention"
         unread.tell(why)

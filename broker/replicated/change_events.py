@@ -42,7 +42,7 @@ class AppliedEffects:
     offsets_stored: int = 0
     checkpoint: tuple[int, bytes] | None = None
     runs: list[tuple[int, int, int | None]] = field(default_factory=list)
-    places: list[bytes] = field(default_factory=list)
+    locations: list[bytes] = field(default_factory=list)
     timers_due_ms: int | None = None
     resets: list[tuple[int, int]] = field(default_factory=list)
     settings: bool = False

@@ -19,7 +19,7 @@ from store.state import keys
 Buffer = bytes | bytearray | memoryview
 
 
-def after_messages(digest: bytes, places: Iterable[Buffer]) -> bytes:
+def after_messages(digest: bytes, locations: Iterable[Buffer]) -> bytes:
     """Return the digest after a MESSAGES command whose messages were all stored.
 
     The last four bytes of the digest are a running CRC-32 of the messages' locations. Before
@@ -29,7 +29,7 @@ def after_messages(digest: bytes, places: Iterable[Buffer]) -> bytes:
         digest: The digest before the command.
         locations: For each queue, the packed topic ID and queue ID, followed by the units.
     """
-    value = crc32(b"".join(places), int.from_bytes(digest[-4:], "big"))
+    value = crc32(b"".join(locations), int.from_bytes(digest[-4:], "big"))
     return digest[:-4] + value.to_bytes(4, "big")
 
 

@@ -273,8 +273,8 @@ class BrokerStateMachine:
         until_checkpoint = -index % self._digest_entries + 1
         results: list[object] = []
         if batch.level >= Level.SECOND_RELEASE:
-            places = range(at, min(at + until_checkpoint, len(entries)))
-            count = apply_lone_messages(batch, entries, places, index, effects)
+            positions = range(at, min(at + until_checkpoint, len(entries)))
+            count = apply_lone_messages(batch, entries, positions, index, effects)
             results = [_ALL_STORED] * count
         if not results:
             results = [_apply_entry(batch, entries[at], effects)]
@@ -309,13 +309,13 @@ def messages_of(body: Buffer) -> Buffer | None:
 def _apply_entry(batch: WriteBatch, entry: Entry, effects: AppliedEffects) -> object:
     """Apply one entry and update the digest."""
     body = entry.body
-    effects.runs, effects.places = [], []
+    effects.runs, effects.locations = [], []
     result = _apply_body(batch, entry.index, body, effects)
     is_stored = result is _ALL_STORED and body[0] == CommandType.MESSAGES
     # The digest algorithm depends on the feature level, not on the running version, so that old and
     # new replicas agree during an upgrade. Raft's own entries are not hashed.
     if is_stored and batch.level >= Level.SECOND_RELEASE:
-        batch.set_digest(after_messages(batch.digest, effects.places))
+        batch.set_digest(after_messages(batch.digest, effects.locations))
     elif body[0] >= RAFT_TYPES_END:
         batch.set_digest(after_entry(batch.digest, entry.index, entry.term, result, effects))
     return result
@@ -355,7 +355,7 @@ def _apply_messages(
     missing: list[int] = []
     parking = timer_commands.parking_topic_ids(batch)
     append, note, queues = batch.append_units, effects.runs.append, effects.queues
-    places, pack = effects.places, keys.QUEUE_KEY.pack
+    locations, pack = effects.locations, keys.QUEUE_KEY.pack
     for run in command.runs:
         topic_id, queue_id, first_queue_offset, units = run
         offset_max = append(topic_id, queue_id, first_queue_offset, units)
@@ -365,7 +365,7 @@ def _apply_messages(
             missing.append(topic_id)
         else:
             queues[topic_id, queue_id] = offset_max
-            places += (pack(topic_id, queue_id), units)
+            locations += (pack(topic_id, queue_id), units)
             if topic_id in parking:
                 timer_commands.apply_parked(batch, run, command, effects)
     for group in command.key_groups:
