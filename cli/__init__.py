@@ -1,4 +1,4 @@
-"""The dledger command."""
+"""The `dledger` command-line tool."""
 
 import sys
 from collections.abc import Sequence
@@ -8,14 +8,15 @@ from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
 from types import ModuleType
 
-# Where modules are now that released versions had in this folder.
+# Modules that released versions had directly in this package, with their names in `cluster`.
 _MOVED = {
-    **dict.fromkeys(("layout", "members", "probe", "processes", "status", "supervisor"), "cluster"),
+    **{name: name for name in ("layout", "probe", "processes", "status", "supervisor")},
+    "members": "membership",
 }
 
 
 class _MovedModules(MetaPathFinder, Loader):
-    """Imports a moved module by its old name, for programs of released versions."""
+    """An import hook that resolves the module names of released versions."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -25,7 +26,7 @@ class _MovedModules(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__.rpartition(".")[2]
-        sys.modules[module.__name__] = import_module(f"{__name__}.{_MOVED[name]}.{name}")
+        sys.modules[module.__name__] = import_module(f"{__name__}.cluster.{_MOVED[name]}")
 
 
 sys.meta_path.append(_MovedModules())
