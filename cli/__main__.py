@@ -1,5 +1,15 @@
-"""`python -P -m cli`: the `dledger` command where no console script is installed."""
+"""Entry point of the `dledger` command, also run by `python -P -m cli`.
 
-from cli.main import main
+This module adds the test harness's commands as `dledger jepsen`. The harness uses `cli`, so no
+other module of `cli` may import it.
+"""
 
-main()
+from cli.main import add_commands, app, main, run
+from jepsen_tests import commands
+
+__all__ = ["app", "main", "run"]
+
+add_commands("jepsen", commands.app)
+
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,4 @@
-"""What ends a command: exit codes and the error that carries one."""
+"""Exit codes and the errors that end a command."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from dledger.errors import DLedgerError
 
 
 class ExitCode(IntEnum):
-    """What a command's exit code tells a program."""
+    """The exit code of a command."""
 
     DONE = 0
-    FAILED = 1  # and certainly not done
+    FAILED = 1  # and definitely had no effect
     USAGE = 2
     UNKNOWN = 3  # may or may not have taken effect
-    VIOLATION = 4  # a check found that a promise was broken
-    UNDECIDED = 5  # a check could not decide: too little happened, or it was not looked at
+    VIOLATION = 4  # a check found a violated guarantee
+    UNDECIDED = 5  # a check was inconclusive: too little activity, or it was skipped
 
 
 class CommandError(DLedgerError):
-    """A command cannot go on; its text is one line for a person."""
+    """A fatal error of a command, with a one-line message for the user."""
 
     definite = True
 
@@ -29,14 +29,14 @@ class CommandError(DLedgerError):
 
 
 class UsageError(CommandError):
-    """The command was called wrongly; nothing was done."""
+    """Invalid usage of a command. Nothing was changed."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, ExitCode.USAGE)
 
 
 class PortTakenError(CommandError):
-    """A port that a process of the cluster needs cannot be had."""
+    """A port that a cluster process needs is unavailable."""
 
     def __init__(self, address: str, what: str, why: str) -> None:
         super().__init__(f"port {address.rpartition(':')[2]} ({what}) {why}")
@@ -44,4 +44,4 @@ class PortTakenError(CommandError):
 
 
 class StartError(CommandError):
-    """A process of the cluster did not come up."""
+    """A cluster process failed to start."""

@@ -1,4 +1,4 @@
-"""The `dledger` command."""
+"""The `dledger` command tree, and the mapping of errors to exit codes."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Annotated
 
 import typer
 
+from cli.command_group import CommandGroup
 from cli.commands import (
     acl,
     broker_group,
@@ -39,32 +40,39 @@ from cli.commands.message import explain, trace, waiting
 from cli.commands.produce import produce
 from cli.commands.servers import broker_app, nameserver_app
 from cli.errors import CommandError, ExitCode
-from cli.output import note, open_outputs, say
+from cli.output import open_outputs, print_line, print_notice
 from cli.runner import finish
 from dledger.config import expand_path
 from dledger.errors import ConfigError, DLedgerError, InvariantError, NotPermittedError
 from dledger.runtime.logs import TextFormatter
 from dledger.tls.config import VARIABLE
 from dledger.version import VERSION
-from jepsen_tests import commands
 
-# The parser's own errors. typer brings its copy of click, whose module is private: the public
-# BadParameter leads to the root of the family.
+# The base class of the parser's errors. typer vendors click in a private module, so find the class
+# among the bases of the public BadParameter.
 _LINE_ERRORS: tuple[type[Exception], ...] = tuple(
     kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "ClickException"
 )
 
-# Standard output goes to a file on a full disk.
+# Raised when standard output is redirected to a file on a full disk.
 _NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 app = typer.Typer(
     name="dledger",
+    cls=CommandGroup,
     help="A Raft-replicated message broker with Apache RocketMQ's model and wire protocol.",
     no_args_is_help=True,
     add_completion=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+
+
+def add_commands(name: str, commands: typer.Typer) -> None:
+    """Add a group of subcommands as `dledger NAME`."""
+    app.add_typer(commands, name=name, cls=CommandGroup)
+
+
 topic.app.command("quota")(quota.topic_quota)
 consumer.app.command("quota")(quota.group_quota)
 consumer.app.command("guard")(quota.group_guard)
@@ -86,30 +94,29 @@ app.command()(console)
 app.command()(bench)
 app.command()(backup)
 app.command()(restore)
-app.add_typer(cluster.app, name="cluster")
-app.add_typer(service.app, name="service")
-app.add_typer(topic.app, name="topic")
-app.add_typer(consumer.app, name="consumer")
-app.add_typer(broker_group.app, name="group")
-app.add_typer(replica.app, name="replica")
-app.add_typer(message.app, name="message")
-app.add_typer(config.app, name="config")
-app.add_typer(dlq.app, name="dlq")
-app.add_typer(nameserver_app, name="nameserver")
-app.add_typer(broker_app, name="broker")
-app.add_typer(cert.app, name="cert")
-app.add_typer(user.app, name="user")
-app.add_typer(acl.app, name="acl")
-app.add_typer(commands.app, name="jepsen")
+add_commands("cluster", cluster.app)
+add_commands("service", service.app)
+add_commands("topic", topic.app)
+add_commands("consumer", consumer.app)
+add_commands("broker-group", broker_group.app)
+add_commands("replica", replica.app)
+add_commands("message", message.app)
+add_commands("config", config.app)
+add_commands("dlq", dlq.app)
+add_commands("nameserver", nameserver_app)
+add_commands("broker", broker_app)
+add_commands("cert", cert.app)
+add_commands("user", user.app)
+add_commands("acl", acl.app)
 
 
 def main() -> None:
-    """Runs the command line of this process and ends it."""
+    """Run the command given in `sys.argv` and exit."""
     open_outputs()
     if not sys.stdout.isatty():
-        # What a program reads has no colours, whatever FORCE_COLOR says; typer asks this variable.
+        # Disable colours in redirected output, even with FORCE_COLOR. typer reads this variable.
         os.environ["_TYPER_FORCE_DISABLE_TERMINAL"] = "1"
-    # A command says itself what fails, in one line.
+    # Silence the client's log: a command reports its own errors, in one line.
     logging.getLogger("dledger").addHandler(logging.NullHandler())
     if logging.lastResort is not None:  # all other loggers, such as the web console's
         logging.lastResort.setFormatter(TextFormatter())
@@ -117,9 +124,9 @@ def main() -> None:
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Runs one command line; returns its exit code (`cli.errors.ExitCode`, 130 after Ctrl-C).
+    """Run a command line and return its exit code: an `ExitCode`, or 130 after Ctrl-C.
 
-    Every expected failure becomes one line on standard error, without a traceback.
+    Expected failures are reported as one line on standard error, without a traceback.
     """
     return finish(_run(arguments))
 
@@ -140,7 +147,7 @@ def _run(arguments: Sequence[str]) -> int:
     except DLedgerError as error:
         return _fail(error, ExitCode.FAILED if error.definite else ExitCode.UNKNOWN)
     except BrokenPipeError:
-        # The reader of our output has gone (`dledger consume t | head`).
+        # The reader has closed the pipe, as in `dledger consume t | head`.
         _drop_output()
         return ExitCode.FAILED
     except OSError as error:
@@ -153,42 +160,42 @@ def _run(arguments: Sequence[str]) -> int:
 
 
 def _misused(error: Exception) -> int:
-    """Reports what the command line parser refused."""
+    """Report a usage error from the command-line parser."""
     context = getattr(error, "ctx", None)
     text = error.format_message() if hasattr(error, "format_message") else str(error)
     if type(error).__name__ == "NoArgsIsHelpError":
-        # Its making has printed the help already, if rich does the printing.
+        # With rich, creating this exception has already printed the help.
         if text.strip():
-            say(text)
+            print_line(text)
         return ExitCode.USAGE
     path = context.command_path if context is not None else "dledger"
-    note(f"error: {text} (see `{path} --help`)")
+    print_notice(f"error: {text} (see `{path} --help`)")
     return ExitCode.USAGE
 
 
 def _drop_output() -> None:
-    """Keeps the interpreter from complaining again when it flushes standard output at exit."""
+    """Redirect standard output to /dev/null, so that the flush at exit cannot fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _explain(error: OSError) -> str:
-    """Returns what the system refused, in one line."""
+    """Describe an operating system error in one line."""
     try:
         Path.cwd()
     except FileNotFoundError:
-        return "the folder that this runs in was deleted; go to another one"
+        return "the working directory was deleted; change to another directory"
     what = f"{error.filename}: " if error.filename else ""
     return f"{what}{error.strerror or error}"
 
 
 def _fail(error: Exception, code: ExitCode) -> int:
-    note(f"error: {error}")
+    print_notice(f"error: {error}")
     return code
 
 
 def _version(wanted: bool) -> None:
     if wanted:
-        say(f"dledger {VERSION}")
+        print_line(f"dledger {VERSION}")
         raise typer.Exit
 
 
@@ -200,14 +207,14 @@ def _root(
     ] = False,
     tls: Annotated[
         bool | None,
-        typer.Option(help=f"Use TLS, or plain text; default: ${VARIABLE}."),
+        typer.Option(help=f"Connect with TLS or in plain text. Default: ${VARIABLE}."),
     ] = None,
     ca: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
             parser=expand_path,
-            help=f"Use TLS and trust these authorities (PEM); default: ${VARIABLE}_CA.",
+            help=f"Use TLS and trust the CAs in this PEM file. Default: ${VARIABLE}_CA.",
         ),
     ] = None,
     certificate: Annotated[
@@ -215,7 +222,9 @@ def _root(
         typer.Option(
             metavar="FILE",
             parser=expand_path,
-            help=f"Your own certificate and key; default: ${VARIABLE}_CERTIFICATE.",
+            help=(
+                f"PEM file with your client certificate and key. Default: ${VARIABLE}_CERTIFICATE."
+            ),
         ),
     ] = None,
     credentials: Annotated[
@@ -223,11 +232,11 @@ def _root(
         typer.Option(
             metavar="FILE",
             parser=expand_path,
-            help="File with your user name and secret; default: $DLEDGER_CREDENTIALS.",
+            help="File with your user name and secret. Default: $DLEDGER_CREDENTIALS.",
         ),
     ] = None,
 ) -> None:
-    # Every client of this process looks there, whichever command makes it.
+    # Every client that a command creates reads these environment variables.
     if tls is not None:
         os.environ[VARIABLE] = str(int(tls))
     files = {

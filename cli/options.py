@@ -1,4 +1,4 @@
-"""Options that several commands share."""
+"""Options shared by several commands, and selection of the cluster they refer to."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 DEFAULT_DATA = Path("dledger-data")
 NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
 TLS_VARIABLE, CREDENTIALS_VARIABLE = "DLEDGER_TLS", "DLEDGER_CREDENTIALS"
-# The plan of a cluster on several hosts: in the folder where somebody works, then the host's own.
+# A cluster plan is searched for in the working directory first, then in /etc/dledger.
 PLAN_NAME = "dledger.toml"
 PLAN_PLACES = (Path(PLAN_NAME), Path("/etc/dledger") / PLAN_NAME)
 
@@ -31,26 +31,31 @@ NameserverOption = Annotated[
     typer.Option(
         "--nameserver",
         metavar="HOST:PORT[;...]",
-        help=f"Nameservers; default: ${NAMESERVER_VARIABLE}, else those of ./{DEFAULT_DATA}, "
-        f"./{PLAN_NAME} or {PLAN_PLACES[1]}, else {HOST}:{DEFAULT_PORT_BASE}.",
+        help=(
+            f"Nameserver addresses. Default: ${NAMESERVER_VARIABLE}, else those in "
+            f"./{DEFAULT_DATA}, ./{PLAN_NAME} or {PLAN_PLACES[1]}, else "
+            f"{HOST}:{DEFAULT_PORT_BASE}."
+        ),
     ),
 ]
 DataOption = Annotated[
     Path,
-    typer.Option("--data", metavar="DIR", parser=expand_path, help="The cluster's data directory."),
+    typer.Option(
+        "--data", metavar="DIR", parser=expand_path, help=("Data directory of a local cluster.")
+    ),
 ]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for programs.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 
 
 def nameservers(option: str | None, data: Path = DEFAULT_DATA) -> str:
-    """Returns the nameservers to use, `host:port;host:port`.
+    """Return the nameserver addresses to use, as `host:port;host:port`.
 
     Args:
-        option: As given; it goes before everything.
-        data: The option as given. Another directory than the default goes before the variable.
+        option: The value of `--nameserver`, which has the highest precedence.
+        data: The value of `--data`. A non-default directory overrides DLEDGER_NAMESERVER.
 
     Raises:
-        UsageError: Another directory than the default holds no cluster.
+        UsageError: `data` is not the default directory and contains no cluster.
     """
     if option:
         return option
@@ -71,44 +76,44 @@ def nameservers(option: str | None, data: Path = DEFAULT_DATA) -> str:
 
 
 def find_plan() -> Path | None:
-    """Returns where the plan of a cluster on several hosts lies, if there is one."""
+    """Return the path of the cluster plan, or None if no standard location has one."""
     return next((path.absolute() for path in PLAN_PLACES if path.is_file()), None)
 
 
 def hosts_plan(path: Path) -> ClusterPlan:
-    """Returns the plan in a file.
+    """Load a cluster plan.
 
     Raises:
-        ConfigError: It cannot be read, or something in it is wrong; the text names the file.
+        ConfigError: The file is unreadable or invalid. The message includes its path.
     """
     from broker.cluster.plan import load_plan
 
     try:
         return load_plan(path)
     except ConfigError as error:
-        if error.field == "config file":  # its text names it
+        if error.field == "config file":  # the message already has the path
             raise
         raise ConfigError(f"{path}: {error.field}", error.value, error.rule) from error
 
 
 def trusted(plan: ClusterPlan) -> ClusterPlan:
-    """Lets this process in where a plan's cluster is closed to strangers, and returns the plan."""
+    """Make this process's clients use the plan's CA and credentials. Return the plan."""
     tls, access = plan.broker.get("tls", {}), plan.broker.get("access", {})
     _let_in(tls.get("ca"), access.get("credentials"), tls.get("mode"))
     return plan
 
 
 def trusted_replica(settings: BrokerConfig) -> BrokerConfig:
-    """Does the same by the settings of one replica, and returns them."""
+    """Make this process's clients use a replica's CA and credentials. Return the settings."""
     _let_in(settings.tls.ca, settings.access.credentials, settings.tls.mode)
     return settings
 
 
 def _let_in(ca: object, credentials: object, mode: str | None) -> None:
-    """Has clients of this process trust a cluster's authority, and be its own user.
+    """Export a cluster's CA and credentials files to this process's environment.
 
-    Whoever may read the file of that user, as root may on its hosts, is that user. What the
-    environment says goes first.
+    A file is used only if it is readable, as it is for root on the cluster's hosts. Variables that
+    are already set take precedence.
     """
     wanted = {
         f"{TLS_VARIABLE}_CA": (TLS_VARIABLE, ca),
@@ -123,11 +128,7 @@ def _let_in(ca: object, credentials: object, mode: str | None) -> None:
 
 
 def named_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan | None:
-    """Returns the plan that is found if its cluster is the one that is meant.
-
-    Args:
-        option, data: As `nameservers`.
-    """
+    """Return the cluster plan if it describes the cluster that `nameservers` selects."""
     path = None if option else find_plan()
     if path is None:
         return None
@@ -137,12 +138,7 @@ def named_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan | N
 
 
 def local_plan(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayout | None:
-    """Returns the plan of a data directory if its cluster is the one that is meant.
-
-    Args:
-        option, data: As `nameservers`: whatever names another cluster goes before the default
-            directory.
-    """
+    """Return the layout in `data` if it describes the cluster that `nameservers` selects."""
     layout = None if option else load_layout(data)
     variable = os.environ.get(NAMESERVER_VARIABLE, "").strip()
     if layout is None or data != DEFAULT_DATA or not variable:
@@ -152,10 +148,10 @@ def local_plan(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayout | N
 
 
 def check_data(data: Path) -> Path:
-    """Returns the directory of the cluster that a command changes.
+    """Check that a command may change the cluster in `data`, and return `data`.
 
     Raises:
-        UsageError: It is the default, but the variable names another cluster.
+        UsageError: `data` is the default, but DLEDGER_NAMESERVER selects another cluster.
     """
     if load_layout(data) is not None and local_plan(None, data) is None:
         raise UsageError(
@@ -166,10 +162,10 @@ def check_data(data: Path) -> Path:
 
 
 def nameserver_list(option: str | None, data: Path = DEFAULT_DATA) -> tuple[str, ...]:
-    """Returns the same one by one.
+    """Return the result of `nameservers` as separate addresses.
 
     Raises:
-        ConfigError: One is not host:port.
-        UsageError: Another directory than the default holds no cluster.
+        ConfigError: An address is not host:port.
+        UsageError: `data` is not the default directory and contains no cluster.
     """
     return nameserver_addresses(nameservers(option, data))

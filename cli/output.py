@@ -1,4 +1,4 @@
-"""What commands print: results on standard output, everything else on standard error."""
+"""Command output: results go to standard output, everything else to standard error."""
 
 from __future__ import annotations
 
@@ -12,41 +12,41 @@ from typing import Any
 
 from dledger.escaping import escape_json, escape_line, escape_text
 
-_is_closed = False  # standard output was, when we began
-_FOLDED_ROWS_MAX = 200  # a row costs half a millisecond
+_is_closed = False  # standard output was closed at startup
+_FOLDED_ROWS_MAX = 200  # rich takes half a millisecond per row
 
 
-def say(text: str) -> None:
-    """Prints a line of the result."""
+def print_line(text: str) -> None:
+    """Print a line to standard output, with control characters escaped."""
     _print(escape_text(text))
 
 
 def say_body(body: bytes) -> None:
-    """Prints the body of a message: to a terminal what can be shown, elsewhere as it is."""
+    """Print a message body. Control characters are escaped only on a terminal."""
     text = body.decode("utf-8", "backslashreplace")
     _print(escape_text(text) if sys.stdout.isatty() else text)
 
 
 def is_output_terminal() -> bool:
-    """Returns whether standard output is a terminal."""
+    """Return whether standard output is a terminal."""
     return sys.stdout.isatty()
 
 
 def terminal_bytes(data: bytes, *, is_json: bool) -> bytes:
-    """Returns a message body or a JSON line with control characters and invalid UTF-8 escaped."""
+    """Escape control characters and invalid UTF-8 in a message body or JSON line."""
     text = data.decode("utf-8", "backslashreplace")
     return (escape_json(text) if is_json else escape_text(text)).encode()
 
 
 def clear_screen() -> None:
-    """Begins a new page, if a person watches."""
+    """Clear the screen in an interactive session; otherwise print an empty line."""
     _print("\x1b[2J\x1b[H" if is_interactive() else "")
 
 
 def open_outputs() -> None:
-    """Sees to standard streams that were closed, and to text that they cannot encode.
+    """Reopen closed standard streams on /dev/null and escape unencodable output.
 
-    What is said then goes nowhere; `write_out` refuses.
+    If standard output was closed, printed text is discarded and `write_out` raises.
     """
     global _is_closed
     while (handle := os.open(os.devnull, os.O_RDWR)) <= 2:
@@ -54,7 +54,7 @@ def open_outputs() -> None:
     os.close(handle)
     if sys.stdout is None:
         _is_closed = True
-        sys.stdout = open(1, "w", encoding="utf-8")  # noqa: SIM115 - for as long as we run
+        sys.stdout = open(1, "w", encoding="utf-8")  # noqa: SIM115 - open until the process exits
     if sys.stderr is None:
         sys.stderr = open(2, "w", encoding="utf-8")  # noqa: SIM115
     if isinstance(sys.stdout, io.TextIOWrapper):
@@ -62,35 +62,35 @@ def open_outputs() -> None:
 
 
 def write_out(data: bytes | bytearray) -> None:
-    """Writes bytes to standard output and hands them to the operating system.
+    """Write bytes to standard output and flush them.
 
     Raises:
-        OSError: Not all of them were taken.
+        OSError: Not all bytes were written.
     """
     if _is_closed:
         raise OSError(errno.EBADF, "standard output is closed")
     out = sys.stdout.buffer
     rest = memoryview(data)
     while rest:
-        # Unbuffered (PYTHONUNBUFFERED), it may take a part and say so.
+        # An unbuffered stream (PYTHONUNBUFFERED) may do a partial write.
         rest = rest[out.write(rest) :]
     out.flush()
 
 
-def note(text: str) -> None:
-    """Prints a line about what is going on."""
+def print_notice(text: str) -> None:
+    """Print a progress or error line to standard error."""
     sys.stderr.write(escape_text(text) + "\n")
     sys.stderr.flush()
 
 
 def say_json(content: Any) -> None:
-    """Prints a result for programs, on one line."""
+    """Print a result as one line of JSON."""
     text = json.dumps(content, ensure_ascii=False, separators=(",", ":"))
     _print(escape_json(text))
 
 
 def say_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> None:
-    """Prints a table; numbers to the right, `None` as a dash. Users' text in it stays text."""
+    """Print a table with numbers right-aligned and `None` as a dash. Markup is not parsed."""
     columns = [escape_line(name) for name in columns]
     cells = [list(row) for row in rows]
     numbers = [
@@ -101,7 +101,7 @@ def say_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: s
     if sys.stdout.isatty() and len(texts) <= _FOLDED_ROWS_MAX:
         _say_folded(columns, texts, numbers, title)
         return
-    # A program may read it, or there is too much to fold: as wide as it is.
+    # Do not wrap cells: a program may parse the output, or wrapping would be too slow.
     widths = [max(map(_width, column)) for column in zip(columns, *texts, strict=True)]
     lines = [_line(row, widths, numbers) for row in (columns, *texts)]
     lines.insert(1, " " + "─" * (sum(widths) + 3 * len(widths) - 1))
@@ -109,7 +109,7 @@ def say_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title: s
 
 
 def duration(seconds: float | None) -> str | None:
-    """Returns a length of time as people say it, in its two largest units: `2 d 5 h`."""
+    """Format a duration in its two largest units, such as `2 d 5 h`."""
     if seconds is None:
         return None
     left = int(seconds)
@@ -124,23 +124,23 @@ def duration(seconds: float | None) -> str | None:
 
 
 def confirm(question: str) -> bool:
-    """Asks for a yes or no; returns whether it was yes.
+    """Prompt for confirmation and return whether it was given.
 
-    Where nobody can answer (standard input is closed or at its end, as in a scheduled job), whoever
-    wrote the command has decided.
+    If standard input is closed, or is not a terminal and is at its end (as in a scheduled job), the
+    command counts as confirmed.
     """
     sys.stderr.write(f"{escape_text(question)} [y/N]: ")
     sys.stderr.flush()
     answer = sys.stdin.readline() if sys.stdin is not None else ""
     if not answer.endswith("\n"):
-        note("")
+        print_notice("")
     if not answer:
         return sys.stdin is None or not sys.stdin.isatty()
     return answer.strip().lower() in ("y", "yes")
 
 
 def is_interactive() -> bool:
-    """Returns whether a person watches standard error."""
+    """Return whether standard error is a terminal."""
     return sys.stderr.isatty()
 
 
@@ -152,7 +152,7 @@ def _print(text: str) -> None:
 def _say_folded(
     columns: Sequence[str], rows: list[list[str]], numbers: list[bool], title: str
 ) -> None:
-    """Prints a table that fits the terminal."""
+    """Print a table with its cells wrapped to the width of the terminal."""
     from rich import box
     from rich.console import Console
     from rich.table import Table
@@ -168,7 +168,7 @@ def _say_folded(
 
 
 def _width(text: str) -> int:
-    """Returns how many columns a text takes: some characters take two."""
+    """Return the display width of text. Wide characters take two columns."""
     if text.isascii():
         return len(text)
     from rich.cells import cell_len

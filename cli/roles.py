@@ -1,7 +1,7 @@
-"""Roles: the rules that a task takes, under one name. Pure.
+"""Roles: named sets of ACL rules for common tasks. No I/O.
 
-A role is nothing but these ordinary rules: what was given can be looked at, changed and taken back
-one by one.
+Granting a role only adds its ordinary rules, which can then be listed, changed and revoked
+individually.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ _MANAGE: Final = (Action.CREATE, Action.UPDATE, Action.DELETE, Action.GET)
 
 @dataclass(frozen=True, kw_only=True)
 class Role:
-    """What somebody may do who has one task.
+    """The permissions needed for one task.
 
     Attributes:
-        task: For people.
-        everywhere: Actions on all resources of a kind.
-        under: Actions on those whose names begin with a prefix.
+        task: A description for the help text.
+        everywhere: Actions allowed on all resources of a kind.
+        under: Actions allowed on resources whose names start with the given prefix.
     """
 
     task: str
@@ -31,7 +31,7 @@ class Role:
     under: tuple[tuple[Kind, tuple[Action, ...]], ...] = ()
 
     def rules(self, prefix: str) -> list[Rule]:
-        """Returns the rules that it stands for."""
+        """Return the role's ACL rules for a name prefix."""
         return [
             *(make_rule(f"{kind}:*", actions) for kind, actions in self.everywhere),
             *(make_rule(f"{kind}:{prefix}*", actions) for kind, actions in self.under),
@@ -41,19 +41,19 @@ class Role:
 _SEE_ALL: Final = ((Kind.TOPIC, _SEE), (Kind.GROUP, _SEE))
 ROLES: Final = {
     "monitor": Role(
-        task="see everything but messages: status, doctor, topics, groups, lags",
+        task="view everything except messages: status, doctor, topics, consumer groups, lag",
         everywhere=((Kind.CLUSTER, _SEE), *_SEE_ALL),
     ),
     "operator": Role(
-        task="the same, and replicas, leaders, settings, backups",
+        task="monitor, and manage replicas, leaders, settings and backups",
         everywhere=((Kind.CLUSTER, (Action.GET, Action.UPDATE)), *_SEE_ALL),
     ),
     "manager": Role(
-        task="make, change, move and delete topics and consumer groups",
+        task="create, change, move and delete topics and consumer groups",
         under=((Kind.TOPIC, _MANAGE), (Kind.GROUP, _MANAGE)),
     ),
     "user-manager": Role(
-        task="make users, and give them what one may do oneself",
+        task="create users and grant them a subset of one's own permissions",
         under=((Kind.USER, _MANAGE),),
     ),
     "producer": Role(task="send to topics", under=((Kind.TOPIC, (Action.PUB,)),)),
@@ -65,16 +65,16 @@ ROLES: Final = {
 
 
 def rules_of(name: str, prefix: str | None) -> list[Rule]:
-    """Returns the rules of a role for names that begin with a prefix; `*` is the empty one.
+    """Return the rules of a role for a name prefix. The prefix `*` matches all names.
 
     Raises:
-        UsageError: There is no such role, or it takes no prefix, or needs one.
+        UsageError: The role is unknown, or the prefix is missing or not allowed.
     """
     role = ROLES.get(name)
     if role is None:
         raise UsageError(f"{name!r} is not a role; choose from {', '.join(ROLES)}")
     if prefix is not None and not role.under:
-        raise UsageError(f"{name} is for the whole cluster: it takes no --prefix")
+        raise UsageError(f"{name} applies to the whole cluster: it takes no --prefix")
     if prefix is None and role.under:
-        raise UsageError(f"{name} needs --prefix: what its names begin with, or '*' for all")
+        raise UsageError(f"{name} needs --prefix: the prefix of the resource names, or '*' for all")
     return role.rules((prefix or "").removesuffix("*"))

@@ -1,7 +1,7 @@
-"""Puts a question to a cluster, on an event loop of its own.
+"""Execution of a command's admin operations, each on its own event loop.
 
-A question that reaches only some of the broker groups is answered by these. The command shows what
-it got, or changes what it can, and fails at its end, naming the groups that are missing.
+If some broker groups are unreachable, an operation runs on the others. The command prints its
+partial result or applies its change there. It then fails and names the unreachable broker groups.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from cli.errors import ExitCode
 from cli.options import nameservers
-from cli.output import note
+from cli.output import print_notice
 from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
@@ -26,11 +26,11 @@ T = TypeVar("T")
 
 @dataclass
 class _Account:
-    """What the command that runs did not reach.
+    """The broker groups that the current command could not reach.
 
     Attributes:
-        missing: Broker groups, each with the reason.
-        changes: The others were changed.
+        missing: The reason for each unreachable broker group.
+        changes: Whether the command changed the other broker groups.
     """
 
     missing: dict[str, str] = field(default_factory=dict)
@@ -47,13 +47,13 @@ def ask(
     changes: bool = False,
     needs: Collection[str] | None = None,
 ) -> T:
-    """Returns what a question to an admin client gives.
+    """Run an operation with an admin client and return its result.
 
     Args:
-        nameserver: The option as given.
-        question: Called with a started client that leaves out the broker groups without a leader.
-        changes: It changes something.
-        needs: The broker groups without which the answer is not whole; by default all.
+        nameserver: The value of `--nameserver`.
+        operation: Called with a started client that skips broker groups without a leader.
+        changes: Whether the operation modifies the cluster.
+        needs: The broker groups required for a complete result. Default: all.
     """
     from dledger.client.admin.partial_cluster import PartialAdmin
 
@@ -75,7 +75,7 @@ def ask(
 
 
 def note_unreached(nameserver: str | None) -> None:
-    """Notes the broker groups that do not serve, for a command that has read from all others."""
+    """Record the unreachable broker groups, for a command that has read from the others."""
 
     async def nothing(_admin: PartialAdmin) -> None:
         pass
@@ -84,24 +84,22 @@ def note_unreached(nameserver: str | None) -> None:
 
 
 def note_missing(groups: Mapping[str, str], *, changes: bool = False) -> None:
-    """Notes broker groups that the command needs and did not reach.
+    """Record required broker groups that the command could not reach.
 
     Args:
-        groups: These, each with the reason.
-        changes: The others were changed.
+        groups: The reason for each unreachable broker group.
+        changes: Whether the command changed the other broker groups.
     """
     _account.missing.update(groups)
     _account.changes = _account.changes or changes
 
 
 def finish(code: int) -> int:
-    """Says at the end of a command which broker groups it did not reach.
-
-    Args:
-        code: How it ended.
+    """Report the unreachable broker groups at the end of a command.
 
     Returns:
-        The exit code: not 0 unless it reached all that it needs.
+        The exit code: `code`, except that success becomes failure if a required broker group
+        was unreachable.
     """
     global _account
     missing, changes, _account = _account.missing, _account.changes, _Account()
@@ -113,7 +111,7 @@ def finish(code: int) -> int:
     if code == ExitCode.DONE:
         code = ExitCode.UNKNOWN if changes else ExitCode.FAILED
         text += ": only the others have the change" if changes else ": its part is missing above"
-    note(f"error: {text}")
+    print_notice(f"error: {text}")
     return code
 
 

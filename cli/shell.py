@@ -16,7 +16,7 @@ def command_line(
     stdin: str | None = None,
     **options: str | bool | Sequence[str],
 ) -> str:
-    """Returns a command line, or "" if a value contains NUL, which no argument can carry.
+    """Return a command line, or "" if a value contains NUL, which no argument can carry.
 
     Args:
         subcommand: Trusted words, such as `topic create`.
@@ -62,7 +62,7 @@ def _is_plain(text: str) -> bool:
 
 
 def _octal_escapes(text: str, *, digits: int) -> str:
-    """Escapes text for single quotes. The result has no quote, so no shell can leave them early."""
+    """Escape text for single quotes. The result has no quote that could end them early."""
     return "".join(
         character
         if character.isprintable() and character not in "\\'!"

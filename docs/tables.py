@@ -1,4 +1,4 @@
-"""Writes the tables of the documentation that the code can tell: `make docs`."""
+"""Generator of the documentation's tables that are derived from code. Run by `make docs`."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ HERE: Final = Path(__file__).parent
 
 
 def checks() -> str:
-    """Returns a row for each thing that `dledger doctor` looks at."""
+    """Return the table of the checks of `dledger doctor`."""
     rows = ((name, check.problem, check.warning) for name, check in CHECKS.items())
     return _table(("Check", "Bad", "Worth a look"), rows)
 
 
 def faults() -> str:
-    """Returns a row for each kind of fault."""
+    """Return the table of faults."""
     return _table(("Fault", "What"), ((name, kind.title) for name, kind in NEMESES.items()))
 
 
 def workloads() -> str:
-    """Returns a row for each workload."""
+    """Return the table of workloads."""
     return _table(("Workload", "What"), ((name, one.title) for name, one in WORKLOADS.items()))
 
 
 def between_leaders() -> str:
-    """Returns what clients do while nobody leads."""
+    """Return the table of client behaviour while there is no leader."""
     rows = runpy.run_path(str(HERE / "between_leaders.py"))["cells"]()
     head = ("For", "Requests, calls of 5.x clients", "Java 4.x, 5.x", "Go 2.1.2", "5.x clients")
     return _table(head, rows)
@@ -47,7 +47,7 @@ TABLES: Final[dict[str, dict[str, Callable[[], str]]]] = {
 
 
 def page(name: str) -> str:
-    """Returns a page with its tables as they are now."""
+    """Return the text of a page with its tables regenerated."""
     text = (HERE / name).read_text(encoding="utf-8")
     for marker, make in TABLES[name].items():
         text = replace_between(text, marker, make())

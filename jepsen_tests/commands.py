@@ -1,8 +1,7 @@
-"""`dledger jepsen check`: proofs over recorded histories.
+"""The `dledger jepsen` commands.
 
-`dledger jepsen run`, `matrix` and `controls`: workloads under faults on real processes.
-
-`dledger jepsen sim`: the real code on a virtual clock, network and disk, seed by seed.
+`run`, `matrix` and `controls` run workloads under faults on real processes. `sim` runs the real
+code on a virtual clock, network and disk, one seed at a time. `check` checks a recorded history.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import typer
 
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.options import JsonOption
-from cli.output import say, say_json
+from cli.output import print_line, say_json
 from dledger.config import expand_path
 
 if TYPE_CHECKING:
@@ -52,24 +51,37 @@ SeedOption = Annotated[int, typer.Option("--seed", min=0, help="Seed of all rand
 Workload = Annotated[
     str,
     typer.Option(
-        "--workload", help="W1 (log) to W8 (changing topic); W1-client, W1-wire, W2-group, GRPC."
+        "--workload",
+        help=(
+            "Workload to run: W1 (log) to W8 (changing topic), W1-client, W1-wire, "
+            "`W2-group` or GRPC."
+        ),
     ),
 ]
 Nemesis = Annotated[
-    str, typer.Option("--nemesis", metavar="F1,...", help="Faults, or none; default F1.")
+    str,
+    typer.Option("--nemesis", metavar="F1,...", help=("Faults to inject, or none. Default: F1.")),
 ]
 TimeS = Annotated[
-    float, typer.Option("--time", metavar="SECONDS", min=1, help="Length of the load.")
+    float, typer.Option("--time", metavar="SECONDS", min=1, help="Duration of the workload.")
 ]
 Rate = Annotated[
     float, typer.Option("--rate", min=0, help="Operations per second; 0: as many as possible.")
 ]
 Target = Annotated[
-    str, typer.Option("--target", help="leader, follower, minority, majority, all; client.")
+    str,
+    typer.Option(
+        "--target",
+        help=("Target of the faults: leader, follower, minority, majority, all or client."),
+    ),
 ]
 Nameserver = Annotated[
     str,
-    typer.Option("--nameserver", metavar="HOST:PORT", help="Use this running cluster instead."),
+    typer.Option(
+        "--nameserver",
+        metavar="HOST:PORT",
+        help=("Use this running cluster instead of starting one."),
+    ),
 ]
 KeepData = Annotated[bool, typer.Option("--keep-data", help="Keep the replicas' data.")]
 
@@ -79,8 +91,15 @@ def run(
     nemesis: Nemesis = "",
     time_s: TimeS = 60.0,
     seed: SeedOption = 1,
-    replicas: Annotated[int, typer.Option("--replicas", help="1, 3 or 5 in a group.")] = 3,
-    groups: Annotated[int, typer.Option("--groups", min=1, max=8, help="Broker groups.")] = 1,
+    replicas: Annotated[
+        int, typer.Option("--replicas", help=("Replicas per broker group: 1, 3 or 5."))
+    ] = 3,
+    groups: Annotated[
+        int,
+        typer.Option(
+            "--broker-groups", "--groups", min=1, max=8, help=("Number of broker groups.")
+        ),
+    ] = 1,
     rate: Rate = 3000.0,
     target: Target = "",
     nameserver: Nameserver = "",
@@ -131,7 +150,7 @@ def run(
 
 def matrix(
     tier: Annotated[
-        str, typer.Option("--tier", help="smoke (at most 6 minutes) or full.")
+        str, typer.Option("--tier", help="Size of the matrix: smoke (at most 6 minutes) or full.")
     ] = "smoke",
     seed: SeedOption = 1,
     hosts: HostsOption = "auto",
@@ -152,14 +171,14 @@ def matrix(
         _say_table(cells.table(results))
         for result in results:
             for reason in result.reasons:
-                say(f"{result.cell.name}: {result.outcome}: {reason}")
+                print_line(f"{result.cell.name}: {result.outcome}: {reason}")
     raise typer.Exit(cells.matrix_exit_code(results))
 
 
 def controls(
     only: Annotated[
         list[str] | None,
-        typer.Option("--only", metavar="K9", help="Only this one; may be repeated."),
+        typer.Option("--only", metavar="K9", help="Run only this control. Repeatable."),
     ] = None,
     seed: SeedOption = 1,
     hosts: HostsOption = "auto",
@@ -169,7 +188,7 @@ def controls(
     ] = False,
     json_output: JsonOption = False,
 ) -> None:
-    """Plant faults that must be found: exit 0 all caught, 4 one was not, 5 one was not run."""
+    """Plant bugs that the checkers must find: exit 0 all caught, 4 one missed, 5 one not run."""
     from jepsen_tests import controls as planted
     from jepsen_tests.runner import say_to_stderr
 
@@ -184,7 +203,7 @@ def controls(
     elif markdown:
         rows = planted.table(results)
         lines = [f"| {' | '.join(row)} |" for row in rows]
-        say("\n".join([lines[0], f"|{' --- |' * len(rows[0])}", *lines[1:]]))
+        print_line("\n".join([lines[0], f"|{' --- |' * len(rows[0])}", *lines[1:]]))
     else:
         _say_table(planted.table(results))
     raise typer.Exit(planted.exit_code(results))
@@ -193,11 +212,13 @@ def controls(
 def _say_table(rows: list[tuple[str, ...]]) -> None:
     widths = [max(len(row[at]) for row in rows) for at in range(len(rows[0]))]
     for row in rows:
-        say("  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)).rstrip())
+        print_line(
+            "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)).rstrip()
+        )
 
 
 def _prepare(hosts: str) -> Capabilities:
-    """Finds out what can be done here; goes into a user namespace if that is the way to hosts."""
+    """Probe the host's capabilities, and re-execute in a user namespace if the backend needs it."""
     from jepsen_tests.hosts.capabilities import Backend, choose_hosts, probe_capabilities
     from jepsen_tests.hosts.shell import HarnessError
 
@@ -222,15 +243,15 @@ def _show_run(result: RunResult, json_output: bool) -> None:
         return
     shown = "\n".join(result.verdict.lines()) if result.verdict is not None else ""
     if shown:
-        say(shown)
+        print_line(shown)
     for reason in result.reasons:
         if reason not in shown:
-            say(f"unknown because {reason}")
+            print_line(f"unknown because {reason}")
     for name, reason in result.skipped.items():
-        say(f"not done: {name} {reason}")
+        print_line(f"not done: {name} {reason}")
     for name, value in result.figures.items():
-        say(f"  {name}: {value}")
-    say(f"{result.outcome.value.upper()}  {result.folder}")
+        print_line(f"  {name}: {value}")
+    print_line(f"{result.outcome.value.upper()}  {result.folder}")
 
 
 Layer = Annotated[
@@ -241,20 +262,21 @@ Layer = Annotated[
     ),
 ]
 SimReplicas = Annotated[
-    int | None, typer.Option(help="Replicas, 1, 3 or 5; by default the seed decides.")
+    int | None, typer.Option(help="Replicas: 1, 3 or 5. Default: chosen by the seed.")
 ]
 Seconds = Annotated[
-    float | None, typer.Option(help="Virtual seconds under faults; default: the seed decides.")
+    float | None, typer.Option(help="Virtual seconds under faults. Default: chosen by the seed.")
 ]
-Trace = Annotated[bool, typer.Option("--trace", help="Print what happens in the first seed.")]
+Trace = Annotated[bool, typer.Option("--trace", help="Print the event trace of the first seed.")]
 Out = Annotated[
     Path | None,
     typer.Option(
-        parser=expand_path, help="Directory for history and trace of seeds that break a rule."
+        parser=expand_path, help="Directory for the histories and traces of failing seeds."
     ),
 ]
 Control = Annotated[
-    str | None, typer.Option(help="Plant a fault that must be found; `list` names them.")
+    str | None,
+    typer.Option(help=("Plant a bug that the checkers must find; `list` shows the choices.")),
 ]
 
 
@@ -275,7 +297,7 @@ def sim(
     from jepsen_tests.sim.explorer import Interrupted, Job, explore, replay
 
     if control == "list":
-        say("\n".join(f"{name:<24} {CONTROLS[name].text}" for name in CONTROLS))
+        print_line("\n".join(f"{name:<24} {CONTROLS[name].text}" for name in CONTROLS))
         return
     _check_usage(layer, replicas, control)
     if control is not None:
@@ -294,8 +316,10 @@ def sim(
     if trace:
         result = replay(job, first)
         for violation in result.violations:
-            say(f"{violation.rule} at {violation.at_s:.3f} s: {violation.text}")
-        say(f"seed {first}: {'valid' if result.is_valid else 'VIOLATED'}, digest {result.digest}")
+            print_line(f"{violation.rule} at {violation.at_s:.3f} s: {violation.text}")
+        print_line(
+            f"seed {first}: {'valid' if result.is_valid else 'VIOLATED'}, digest {result.digest}"
+        )
         raise typer.Exit(ExitCode.DONE if result.is_valid else ExitCode.VIOLATION)
     progress = Progress(job)
     ended = ExitCode.DONE
@@ -324,9 +348,9 @@ def _check_usage(layer: str, replicas: int | None, control: str | None) -> None:
 
 
 class Progress:
-    """How far it is, on standard error, and a line for each violation.
+    """A reporter of simulation progress and violations on standard error.
 
-    On a terminal one line that changes twice a second; in a file one line a minute.
+    On a terminal it updates one line twice a second. Otherwise it prints a line every minute.
     """
 
     def __init__(self, job: Job) -> None:
@@ -338,7 +362,7 @@ class Progress:
         self._begin = self._shown = time.monotonic()
 
     def add(self, result: Result) -> None:
-        """Counts one run."""
+        """Record the result of one seed."""
         self._done += 1
         if not result.is_valid:
             self._violating += 1
@@ -359,7 +383,7 @@ class Progress:
             print(f"{start}{text}", end=end, file=sys.stderr, flush=True)
 
     def end(self) -> None:
-        """Removes the line."""
+        """Clear the progress line."""
         self._clear()
 
     def _clear(self) -> None:
@@ -370,28 +394,28 @@ class Progress:
 def _show_simulation(summary: Summary, job: Job) -> None:
     facts: dict[str, Any] = summary.to_dict(job)
     if facts["seeds"] < job.seeds:
-        say(f"ended after {facts['seeds']:,} of {job.seeds:,} seeds")
-    say(
+        print_line(f"ended after {facts['seeds']:,} of {job.seeds:,} seeds")
+    print_line(
         f"{facts['seeds']} seeds of the {job.layer} layer: {facts['violatingSeeds']} violating; "
         f"{facts['operations']:,} operations, {facts['acknowledged']:,} acknowledged, "
         f"{facts['elections']:,} elections, {facts['snapshotsInstalled']:,} snapshots installed, "
         f"{facts['installationsFinishedByAStart']:,} of them by a start after a crash, "
         f"{facts['messagesDropped']:,} messages dropped by retention"
     )
-    say(
+    print_line(
         f"{facts['virtualSeconds']:,} virtual s in {facts['cpuSeconds']:,} s of processor "
         f"({facts['virtualPerCpuSecond']:g} times real time), {facts['seedsPerHour']:,} seeds/h"
     )
-    say("faults: " + ", ".join(f"{name} {count}" for name, count in facts["faults"].items()))
+    print_line("faults: " + ", ".join(f"{name} {count}" for name, count in facts["faults"].items()))
     for found in facts["violations"]:
         for violation in found["violations"]:
-            say(
+            print_line(
                 f"seed {found['seed']} at {violation['atSeconds']:.3f} s "
                 f"{violation['rule']}: {violation['text']}"
             )
-        say(f"  again: {found['replay']}")
+        print_line(f"  again: {found['replay']}")
     if job.out is not None and summary.violating:
-        say(f"histories and traces: {job.out}")
+        print_line(f"histories and traces: {job.out}")
 
 
 app = typer.Typer(help="Fault injection, simulation and history checks.", no_args_is_help=True)
@@ -420,15 +444,15 @@ def check(
 
 
 def show_verdict(verdict: Verdict, json_output: bool) -> None:
-    """Prints a verdict for a person or, on one line, for a program."""
+    """Print a verdict as text or as one line of JSON."""
     if json_output:
         say_json(verdict.to_dict())
     else:
-        say("\n".join(verdict.lines()))
+        print_line("\n".join(verdict.lines()))
 
 
 def verdict_exit_code(verdict: Verdict) -> ExitCode:
-    """Returns the exit code of a verdict."""
+    """Return the exit code for a verdict."""
     codes = {
         "valid": ExitCode.DONE,
         "violated": ExitCode.VIOLATION,

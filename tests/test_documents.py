@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 import typer.main
 
+from cli.__main__ import app
+from cli.command_group import ALIASES
 from cli.diagnosis import checks as diagnosis
-from cli.main import app
 from jepsen_tests.controls import chosen
 from jepsen_tests.nemeses.registry import NEMESES, parse_nemeses
 from jepsen_tests.workloads.registry import find_workload
@@ -45,7 +46,7 @@ def test_named_files_and_links_exist(document: Path) -> None:
 
 
 def headings(text: str) -> set[str]:
-    """Returns by which names a page's headings can be linked."""
+    """Return the anchors of a page's headings."""
     titles = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in titles}
 
@@ -71,6 +72,7 @@ def test_named_commands_and_their_options_exist(document: Path) -> None:
             if not getattr(command, "commands", {}) or not re.fullmatch(r"[a-z][a-z-]*", words[0]):
                 break
             name = words.pop(0)
+            name = ALIASES.get(name, name) if command is root else name
             assert name in command.commands, f"dledger {line}"
             command = command.commands[name]
         given = list(itertools.takewhile(lambda word: word[0] not in "-<>", words))
@@ -81,7 +83,7 @@ def test_named_commands_and_their_options_exist(document: Path) -> None:
 
 
 def command_lines(text: str) -> list[str]:
-    """Returns what follows `dledger` wherever a page shows it as something to type."""
+    """Return the arguments of every `dledger` command line on a page."""
     text = re.sub(r"{{.*?}}", "NAME", text)  # what Prometheus puts into alerts
     blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     shell = "".join(block for language, block in blocks if language in ("", "sh"))

@@ -1,4 +1,4 @@
-"""The processes of a cluster: what `dledger up` and `dledger cluster` start, watch and stop."""
+"""Management of the server processes of `dledger up` and `dledger cluster`."""
 
 from cli.cluster.local import (
     START_TIMEOUT_S,

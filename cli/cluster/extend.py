@@ -1,4 +1,4 @@
-"""Extends topics and consumer groups to a broker group that is new in a cluster."""
+"""Extension of topics and consumer groups to a new broker group."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.model import TopicConfig
 
-_MADE_BY_BROKERS = ("%RETRY%", "%DLQ%")  # with the first member, with the first dead letter
+_MADE_BY_BROKERS = ("%RETRY%", "%DLQ%")  # created with the first member or dead letter
 
 
 async def extend(admin: AsyncAdmin, broker_name: str, names: Collection[str] = ()) -> list[str]:
-    """Gives a broker group the topics and consumer groups of the others.
+    """Create the topics and consumer groups of the other broker groups in `broker_name`.
 
     Args:
         admin: A started client.
-        broker_name: The group.
-        names: Only these topics; by default all that people made.
+        broker_name: The new broker group.
+        names: The topics to extend. Default: all user topics.
 
     Returns:
-        The topics that it did not have, sorted.
+        The sorted names of the topics created.
 
     Raises:
-        UsageError: There is no such broker group, or no such topic.
+        UsageError: The broker group or a topic does not exist.
     """
     brokers = (await admin.cluster()).brokers
     if broker_name not in brokers:
@@ -50,7 +50,7 @@ async def extend(admin: AsyncAdmin, broker_name: str, names: Collection[str] = (
             is_system_topic(name, cluster_name=cluster, broker_name=other) for other in brokers
         )
     ]
-    # The consumer groups first: their members may come as soon as a topic is there.
+    # Create consumer groups first: consumers may connect as soon as a topic exists.
     groups = [group for group in await admin.groups() if not is_system_group(group.name)]
     await topology.extend_groups(broker_name, groups)
     return sorted(await topology.extend(broker_name, [found[name] for name in chosen]))

@@ -1,7 +1,7 @@
-"""Who lives where in a cluster, on this machine or on several hosts. Pure.
+"""The layout of a cluster: the names and addresses of its processes. No I/O.
 
-`dledger up` keeps it in its data directory (`local_files`); for several hosts it is part of a plan
-that brokers read, too (`planning`, `broker.cluster.plan`).
+`dledger up` stores the layout in its data directory (`local_files`). On several hosts the layout is
+part of the cluster plan, which brokers read too (`plan_builder`, `broker.cluster.plan`).
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ DEFAULT_CLUSTER_NAME = "DefaultCluster"
 
 
 def check_counts(*, groups: int, replicas: int) -> None:
-    """Refuses a cluster that cannot be.
+    """Validate the numbers of broker groups and replicas.
 
     Raises:
-        UsageError: The text names the option.
+        UsageError: A number is out of range. The message names the option.
     """
     if not 1 <= groups <= GROUPS_MAX:
-        raise UsageError(f"--groups must lie in 1..{GROUPS_MAX}, not {groups}")
+        raise UsageError(f"--broker-groups must be from 1 to {GROUPS_MAX}, not {groups}")
     if replicas not in REPLICA_COUNTS:
         raise UsageError(f"--replicas must be 1, 3 or 5, not {replicas}")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterSpec:
-    """What the user asks for on this machine.
+    """The requested shape of a local cluster.
 
     Attributes:
-        port_base: The nameservers' ports start here; the brokers' follow, two each, and then one
-            each for gRPC clients.
-        settings: Further keys of every `broker.toml`, nested; for tests and measurements.
+        port_base: The first port. Nameservers take one port each, then replicas two each, and
+            then replicas one more each for gRPC.
+        settings: Extra nested keys for every `broker.toml`, used by tests and benchmarks.
     """
 
     groups: int = 1
@@ -55,20 +55,24 @@ class ClusterSpec:
     def __post_init__(self) -> None:
         check_counts(groups=self.groups, replicas=self.replicas)
         if not 1 <= self.nameservers <= NAMESERVERS_MAX:
-            raise UsageError(f"--nameservers must lie in 1..{NAMESERVERS_MAX}")
+            raise UsageError(
+                f"--nameservers must be from 1 to {NAMESERVERS_MAX}, not {self.nameservers}"
+            )
         if not 1 <= self.port_base <= 65_536 - self.port_count:
             last = 65_536 - self.port_count
-            raise UsageError(f"--port-base must lie in 1..{last} for {self.port_count} ports")
+            raise UsageError(
+                f"--port-base must be from 1 to {last} to leave room for {self.port_count} ports"
+            )
 
     @property
     def port_count(self) -> int:
-        """Ports that the cluster takes, one after the other."""
+        """The number of consecutive ports that the cluster uses."""
         return self.nameservers + 3 * self.groups * self.replicas
 
 
 @dataclass(frozen=True, kw_only=True)
 class NameserverPlace:
-    """One nameserver process."""
+    """The name and address of a nameserver."""
 
     id: str
     address: str
@@ -76,11 +80,11 @@ class NameserverPlace:
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaPlace:
-    """One broker process.
+    """The name, addresses and ports of a replica.
 
     Attributes:
-        metrics_port: None: it has none.
-        grpc_port: For gRPC clients; None in a plan that was made before there were any.
+        metrics_port: None if the replica serves no metrics.
+        grpc_port: None in a layout written by a version without gRPC.
     """
 
     id: str
@@ -108,11 +112,11 @@ class Layout:
 
     @property
     def nameserver_addresses(self) -> str:
-        """The nameservers as clients take them: `host:port;host:port`."""
+        """The nameserver addresses, as `host:port;host:port`."""
         return ";".join(place.address for place in self.nameservers)
 
     def replicas(self) -> Iterator[tuple[GroupPlace, ReplicaPlace]]:
-        """Yields every replica with its group."""
+        """Yield every replica with its broker group."""
         for group in self.groups:
             for replica in group.replicas:
                 yield group, replica
@@ -120,13 +124,13 @@ class Layout:
 
 @dataclass(frozen=True, kw_only=True)
 class LocalLayout(Layout):
-    """All processes of a cluster on this machine, and what was asked for."""
+    """The layout of a local cluster, with the spec it was created from."""
 
     spec: ClusterSpec
 
     @property
     def grpc_endpoints(self) -> str:
-        """Where gRPC clients find the first group's replicas: `host:port;host:port`."""
+        """The gRPC addresses of the first broker group, as `host:port;host:port`."""
         ports = [replica.grpc_port for replica in self.groups[0].replicas]
         return ";".join(f"{HOST}:{port}" for port in ports if port)
 
@@ -141,7 +145,7 @@ class ReplicaPorts(NamedTuple):
 
 
 def place_nameservers(hosts: Sequence[str], ports: Sequence[int]) -> tuple[NameserverPlace, ...]:
-    """Returns a nameserver for each host and port."""
+    """Return a nameserver for each host and port."""
     return tuple(
         NameserverPlace(id=f"nameserver-{number}", address=join_address(host, port))
         for number, (host, port) in enumerate(zip(hosts, ports, strict=True))
@@ -149,7 +153,7 @@ def place_nameservers(hosts: Sequence[str], ports: Sequence[int]) -> tuple[Names
 
 
 def place_group(number: int, hosts: Sequence[str], ports: Sequence[ReplicaPorts]) -> GroupPlace:
-    """Returns the broker group of a number, from 0, with a replica for each host and its ports."""
+    """Return broker group `number` (0 is broker-a), with one replica per host."""
     name = f"broker-{string.ascii_lowercase[number]}"
     return GroupPlace(
         name=name,
@@ -167,12 +171,12 @@ def place_group(number: int, hosts: Sequence[str], ports: Sequence[ReplicaPorts]
 
 
 def without_nones(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Returns a place's fields as files have them: what it does not have is left out."""
+    """Build a dict without the None values. A `dict_factory` for `asdict`."""
     return {name: value for name, value in pairs if value is not None}
 
 
 def plan(spec: ClusterSpec) -> LocalLayout:
-    """Returns the processes and ports for what the user asks for."""
+    """Assign names and ports to the processes of a local cluster."""
     first = spec.port_base + spec.nameservers
     first_grpc = first + 2 * spec.groups * spec.replicas
     return LocalLayout(
@@ -194,10 +198,10 @@ def plan(spec: ClusterSpec) -> LocalLayout:
 
 
 def with_group(layout: LocalLayout, replicas: int) -> LocalLayout:
-    """Returns the plan with one more broker group, on the ports that follow.
+    """Return the layout with one more broker group, on the next unused ports.
 
     Raises:
-        UsageError: An impossible number of replicas, or no name or port is left.
+        UsageError: The replica count is invalid, or no name or port is left.
     """
     spec = replace(layout.spec, groups=layout.spec.groups + 1)
     check_counts(groups=spec.groups, replicas=replicas)
@@ -207,10 +211,10 @@ def with_group(layout: LocalLayout, replicas: int) -> LocalLayout:
 
 
 def with_replica(layout: LocalLayout, group_name: str) -> tuple[LocalLayout, ReplicaPlace]:
-    """Returns the plan with one more replica of a group, and that replica.
+    """Return the layout with one more replica in a broker group, and the new replica.
 
     Raises:
-        UsageError: There is no such group, or no port is left.
+        UsageError: The broker group does not exist, or no port is left.
     """
     group = find_group(layout, group_name)
     taken = {replica.id for replica in group.replicas}
@@ -226,17 +230,17 @@ def with_replica(layout: LocalLayout, group_name: str) -> tuple[LocalLayout, Rep
 
 
 def without_replica(layout: LocalLayout, group_name: str, replica_id: str) -> LocalLayout:
-    """Returns the plan without a replica of a group."""
+    """Return the layout without the given replica."""
     group = find_group(layout, group_name)
     others = tuple(replica for replica in group.replicas if replica.id != replica_id)
     return with_replicas(layout, group, others)
 
 
 def find_group(layout: Layout, name: str) -> GroupPlace:
-    """Returns the group of that name.
+    """Return the broker group with this name.
 
     Raises:
-        UsageError: There is none.
+        UsageError: The broker group does not exist.
     """
     for group in layout.groups:
         if group.name == name:
@@ -248,24 +252,26 @@ def find_group(layout: Layout, name: str) -> GroupPlace:
 def with_replicas(
     layout: LocalLayout, group: GroupPlace, replicas: tuple[ReplicaPlace, ...]
 ) -> LocalLayout:
-    """Returns the plan with other replicas of a group."""
+    """Return the layout with the replicas of a broker group replaced."""
     changed = replace(group, replicas=replicas)
     groups = tuple(changed if other is group else other for other in layout.groups)
     return replace(layout, groups=groups)
 
 
 def next_port(layout: LocalLayout, count_: int) -> int:
-    """Returns the first of so many ports after those in use.
+    """Return the first of `count_` ports after the highest port in use.
 
     Raises:
-        UsageError: So many are not left.
+        UsageError: Too few ports are left.
     """
     used = [place.address for place in layout.nameservers]
     used += [address for _, r in layout.replicas() for address in (r.address, r.raft_address)]
     ports = [int(address.rpartition(":")[2]) for address in used]
     port = 1 + max(ports + [r.grpc_port for _, r in layout.replicas() if r.grpc_port])
     if port + count_ > 65_536:
-        raise UsageError(f"no {count_} ports are left from {port} on")
+        raise UsageError(
+            f"cannot assign {count_} ports starting at {port}: the highest port is 65535"
+        )
     return port
 
 

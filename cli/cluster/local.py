@@ -1,12 +1,11 @@
-"""A cluster of real processes on this machine: what `dledger up` starts, tests and benchmarks use.
+"""A cluster of real processes on this machine, used by `dledger up`, tests and benchmarks.
 
     with LocalCluster(directory, ClusterSpec(replicas=3, port_base=port)) as cluster:
         cluster.kill(cluster.wait_serving().groups[0].leader)
 
-The files in the directory are the truth: any other `LocalCluster` on the same directory (another
-terminal's `dledger down`, say) sees and controls the same processes.
-
-Keeps commands from starting or stopping the processes of one data directory at the same time.
+All state is in the data directory, so another `LocalCluster` on the same directory, such as
+`dledger down` in another terminal, controls the same processes. A lock file keeps two commands from
+starting or stopping them at the same time.
 """
 
 from __future__ import annotations
@@ -66,10 +65,10 @@ _POLL_S = 0.03
 
 @contextmanager
 def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]:
-    """Holds a data directory against other commands.
+    """Lock a data directory against other commands.
 
     Raises:
-        CommandError: Another holds it for longer than the time, or it cannot be written.
+        CommandError: The lock was not acquired within `wait_s`, or the directory is not writable.
     """
     try:
         make_folder(directory)
@@ -104,20 +103,20 @@ _PROBE_TIMEOUT_S = 0.5
 
 
 class LocalCluster:
-    """The processes of one data directory. One thread at a time."""
+    """The processes of one data directory. Not thread-safe."""
 
     def __init__(
         self, directory: str | Path, spec: ClusterSpec | None = None, *, clock: Clock | None = None
     ) -> None:
-        """Takes an existing directory's plan, or makes one.
+        """Load the layout of an existing cluster, or plan a new one.
 
         Args:
-            directory: Holds everything the cluster stores.
-            spec: What to set up if the directory holds no cluster; `None` refuses then.
-            clock: For deadlines.
+            directory: The cluster's data directory.
+            spec: The cluster to create if the directory contains none.
+            clock: The clock for timeouts.
 
         Raises:
-            UsageError: There is no cluster here and no `spec`.
+            UsageError: The directory contains no cluster and `spec` is None.
             CommandError: The directory cannot be read.
         """
         self.directory = Path(directory).resolve()
@@ -128,11 +127,11 @@ class LocalCluster:
             raise UsageError(f"{self.directory} holds no cluster; start one with `dledger up`")
         self.is_new = existing is None
         self.layout: LocalLayout = existing or plan(spec or ClusterSpec())
-        # What was asked for, now or when the cluster was made, goes before the environment.
+        # Settings in the new or the stored spec override environment variables.
         self._fixed = decided_variables([spec or self.layout.spec, self.layout.spec])
 
     def __enter__(self) -> Self:
-        """Starts everything and waits until every group serves."""
+        """Start all processes and wait until every broker group is serving."""
         try:
             self.start()
             self.wait_serving()
@@ -142,28 +141,29 @@ class LocalCluster:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        """Stops everything."""
+        """Stop all processes."""
         self.stop()
 
     @property
     def nameserver(self) -> str:
-        """The nameservers as clients take them."""
+        """The nameserver addresses, as `host:port;host:port`."""
         return self.layout.nameserver_addresses
 
     @property
     def grpc(self) -> str:
-        """The endpoints of gRPC clients, as those take them that know several."""
+        """The gRPC endpoints, as `host:port;host:port`."""
         return self.layout.grpc_endpoints
 
     # --- processes ------------------------------------------------------------------------------
 
     def start(self) -> list[str]:
-        """Starts the processes that do not run; returns their names.
+        """Start the processes that are not running and return their names.
+
+        On error, none of them is left running.
 
         Raises:
-            PortTakenError: A port is in use by somebody else. Nothing was started.
-            CommandError: The directory cannot be written, or another `up` is at it right now; or a
-                process could not be started. None was, then.
+            PortTakenError: A port is in use.
+            CommandError: The directory is locked or not writable, or a process failed to start.
         """
         with locked(self.directory, self._clock):
             self._follow()
@@ -172,7 +172,7 @@ class LocalCluster:
             self._adopt()
             missing = self._supervisor.missing(self.plans())
             self._check_ports(missing)
-            # An existing plan is never rewritten: a broker.toml may have been edited by hand.
+            # Never rewrite an existing layout: the user may have edited a broker.toml.
             if self.is_new:
                 save_layout(self.directory, self.layout)
                 self.is_new = False
@@ -185,15 +185,15 @@ class LocalCluster:
         return [process.name for process in missing]
 
     def add_group(self, replicas: int) -> str:
-        """Adds a broker group to the plan and starts it, and whatever else does not run.
+        """Add a broker group and start it, along with any other stopped process.
 
         Returns:
-            The group's name. It may not serve yet: see `wait_serving`.
+            The name of the broker group. It may not be serving yet: see `wait_serving`.
 
         Raises:
-            UsageError: It makes no sense.
-            PortTakenError: A port is in use by somebody else. Nothing was changed.
-            CommandError: The directory cannot be written.
+            UsageError: The replica count is invalid, or no name or port is left.
+            PortTakenError: A port is in use. Nothing was changed.
+            CommandError: The directory is not writable.
         """
         with locked(self.directory, self._clock):
             self._follow()
@@ -210,13 +210,14 @@ class LocalCluster:
         return self.layout.groups[-1].name
 
     def plan_replica(self, group: str) -> ReplicaPlace:
-        """Adds a replica to the plan, with its configuration; it is not started.
+        """Add a replica to the layout and write its configuration, without starting it.
 
-        It joins the group only when the leader has agreed; see `cli.cluster.membership`.
+        The replica joins its broker group only after the leader adds it; see
+        `cli.cluster.membership`.
 
         Raises:
-            UsageError: There is no such group, or no port is left.
-            CommandError: The directory cannot be written.
+            UsageError: The broker group does not exist, or no port is left.
+            CommandError: The directory is not writable.
         """
         with locked(self.directory, self._clock):
             self._follow()
@@ -226,7 +227,7 @@ class LocalCluster:
         return place
 
     def drop_replica(self, name: str) -> None:
-        """Takes a replica that does not run out of the plan. Its directory stays."""
+        """Remove a stopped replica from the layout. Its directory is kept."""
         with locked(self.directory, self._clock):
             self._follow()
             layout = without_replica(self.layout, self.group_of(name), name)
@@ -234,10 +235,10 @@ class LocalCluster:
             self.layout = layout
 
     def group_of(self, name: str) -> str:
-        """Returns the group of a replica.
+        """Return the name of a replica's broker group.
 
         Raises:
-            UsageError: There is no such replica.
+            UsageError: The replica does not exist.
         """
         for group, replica in self.layout.replicas():
             if replica.id == name:
@@ -246,43 +247,43 @@ class LocalCluster:
         raise UsageError(f"{self.directory} has no replica {name}; it has {names}")
 
     def refresh(self) -> None:
-        """Takes note of what another command has added or removed."""
+        """Reload the layout, which another command may have changed."""
         existing = load_layout(self.directory)
         if existing is not None:
             self.layout, self.is_new = existing, False
 
     def start_one(self, name: str) -> int:
-        """Starts one process that does not run; returns its pid."""
+        """Start a process unless it is running, and return its pid."""
         process = self._plan(name)
         running = self._supervisor.running_pid(process)
         return running if running is not None else self._supervisor.start(process)
 
     def stop(self, grace_s: float = STOP_GRACE_S) -> list[StopResult]:
-        """Stops all that runs in the directory, planned or not; waits for a start under way."""
-        # What runs is stopped also where the directory was deleted or cannot be written.
+        """Stop all servers in the directory, even unplanned ones. Wait for a concurrent start."""
+        # Stop the processes even if the directory was deleted or is not writable.
         can_lock = os.access(self.directory / LOCK_NAME, os.W_OK)
         with locked(self.directory, self._clock, START_TIMEOUT_S) if can_lock else nullcontext():
-            with suppress(CommandError):  # a plan that cannot be read does not keep them running
+            with suppress(CommandError):  # an unreadable layout must not prevent the stop
                 self.refresh()
             strays = self._adopt(orphans_too=True)
             return self._supervisor.stop_servers([*self.plans(), *strays], grace_s)
 
     def stop_started(self, grace_s: float = STOP_GRACE_S) -> list[StopResult]:
-        """Stops what this object has started; what others have started since stays."""
+        """Stop only the processes that this object started."""
         plans = [process for process in self.plans() if self._supervisor.has_started(process)]
         return self._supervisor.stop_servers(plans, grace_s)
 
     def stop_one(self, name: str, grace_s: float = STOP_GRACE_S) -> list[StopResult]:
-        """Stops one process."""
+        """Stop one process."""
         return self._supervisor.stop_all([self._plan(name)], grace_s)
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> int:
-        """Sends a signal to a process (SIGKILL, SIGSTOP, SIGCONT); returns its pid.
+        """Send a signal (SIGKILL, SIGSTOP, SIGCONT) to a process and return its pid.
 
-        Returns when the signal is sent and, for SIGKILL, the process has ended.
+        For SIGKILL, wait until the process has exited.
 
         Raises:
-            CommandError: The process does not run.
+            CommandError: The process is not running.
         """
         process = self._plan(name)
         pid = self._supervisor.signal(process, number)
@@ -293,19 +294,19 @@ class LocalCluster:
         return pid
 
     def pid(self, name: str) -> int | None:
-        """Returns the pid of a running process of ours."""
+        """Return the pid of a process, or None if it is not running."""
         return self._supervisor.running_pid(self._plan(name))
 
     def log_path(self, name: str) -> Path:
-        """Returns where a process's log lies."""
+        """Return the path of a process's log."""
         return self._plan(name).log_path
 
     def failures(self) -> dict[str, str]:
-        """Returns the processes that do not run, with how they ended and their last log lines."""
+        """Return the exit status and last log lines of each process that is not running."""
         return self._supervisor.failures(self.plans())
 
     def wait_settled(self, timeout_s: float) -> ClusterStatus:
-        """Waits until every replica answers or has ended, or the time is over."""
+        """Wait until every replica responds or has exited, or until the timeout."""
 
         def is_settled(status: ClusterStatus) -> bool:
             replicas = [replica for group in status.groups for replica in group.replicas]
@@ -314,7 +315,7 @@ class LocalCluster:
         return self._look_until(is_settled, timeout_s)[0]
 
     def plans(self) -> list[ProcessPlan]:
-        """Returns how each process is started, nameservers first."""
+        """Return the launch specification of each process, nameservers first."""
         plans = [
             nameserver_process(self.directory / place.id, place.address)
             for place in self.layout.nameservers
@@ -328,14 +329,14 @@ class LocalCluster:
     # --- state ----------------------------------------------------------------------------------
 
     def status(self, timeout_s: float = 1.0) -> ClusterStatus:
-        """Asks all processes."""
+        """Query the status of all processes."""
         plans = {process.name: process for process in self.plans()}
         asked = questions(self.layout, lambda name: self._supervisor.running_pid(plans[name]))
         addresses = [place.address for place in self.layout.nameservers]
         return ask_cluster(addresses, asked, timeout_s=timeout_s)
 
     def leader(self, group: str | None = None) -> str | None:
-        """Returns the serving leader's replica id of a group (the first by default)."""
+        """Return the ID of a broker group's serving leader. Default: the first broker group."""
         return self._group(self.status(), group).leader
 
     def wait_serving(
@@ -343,12 +344,12 @@ class LocalCluster:
         timeout_s: float = START_TIMEOUT_S,
         progress: Callable[[ClusterStatus], None] | None = None,
     ) -> ClusterStatus:
-        """Waits until every group has a serving leader that every nameserver knows.
+        """Wait until every broker group has a serving leader that every nameserver knows.
 
-        A replica that ends is put up with as long as its group keeps a majority; see `failures`.
+        A replica may exit as long as its broker group keeps a majority; see `failures`.
 
         Raises:
-            StartError: Too many processes ended, or the time is over. A log is quoted.
+            StartError: The timeout expired, or too many processes exited (with a log excerpt).
         """
 
         def serves(status: ClusterStatus) -> bool:
@@ -367,10 +368,10 @@ class LocalCluster:
     def wait(
         self, condition: Callable[[ClusterStatus], bool], timeout_s: float = 30.0
     ) -> ClusterStatus:
-        """Waits until the status meets a condition.
+        """Wait until the status meets a condition.
 
         Raises:
-            CommandError: It did not in time.
+            CommandError: The timeout expired.
         """
         status, is_met = self._look_until(condition, timeout_s)
         if not is_met:
@@ -382,7 +383,7 @@ class LocalCluster:
     def _look_until(
         self, condition: Callable[[ClusterStatus], bool], timeout_s: float
     ) -> tuple[ClusterStatus, bool]:
-        """Returns the first status that meets a condition, or the last one, and whether it does."""
+        """Poll until the condition or the timeout. Return the last status and whether it is met."""
         deadline = self._clock.monotonic() + timeout_s
         while True:
             status = self.status(_PROBE_TIMEOUT_S)
@@ -393,22 +394,22 @@ class LocalCluster:
             time.sleep(_POLL_S)
 
     def _follow(self) -> None:
-        """Takes note of what another command, or somebody who moved the directory, has changed."""
+        """Reload the layout and update the configurations if the directory was moved."""
         self.refresh()
         if not self.is_new:
             follow_move(self.directory, self.layout)
 
     def _adopt(self, *, orphans_too: bool = False) -> list[ProcessPlan]:
-        """Takes the servers that run here without a pid file.
+        """Adopt the servers that run in this directory without a pid file.
 
         Args:
-            orphans_too: Also those whose folder was deleted: they are good for nothing.
+            orphans_too: Also adopt servers whose directory was deleted, in order to stop them.
 
         Returns:
-            Those that the plan does not have.
+            The servers that are not in the layout.
 
         Raises:
-            CommandError: There are such orphans, and they are not wanted.
+            CommandError: A server's directory was deleted and `orphans_too` is false.
         """
         planned = {process.directory: process for process in self.plans()}
         others: list[ProcessPlan] = []

@@ -1,7 +1,6 @@
-"""The files of a cluster on this machine: its plan, and the configuration of each broker.
+"""The files of a local cluster: its layout and each broker's configuration.
 
-DIR/cluster.json                     the plan, and where DIR lay when it was last written;
-                                     `up` on an existing directory follows it
+DIR/cluster.json    the layout, and the path of DIR when it was last written
 DIR/nameserver-0/{pid,nameserver.log,key-values.json}
 DIR/broker-a-0/{broker.toml,pid,broker.log,log/,state/}
 """
@@ -35,28 +34,28 @@ FORMAT_VERSION = 1
 
 
 def layout_path(directory: Path) -> Path:
-    """Returns where a data directory keeps its plan."""
+    """Return the path of a data directory's layout file."""
     return directory / "cluster.json"
 
 
 def save_layout(
     directory: Path, layout: LocalLayout, *, new_replicas: Collection[str] | None = None
 ) -> None:
-    """Writes the plan and each broker's configuration; the plan last, and durably.
+    """Write each broker's configuration and then, durably, the layout.
 
     Args:
         directory: The data directory.
-        layout: The plan.
-        new_replicas: Only these get a configuration; that of others may have been edited. All if
-            None.
+        layout: The layout to save.
+        new_replicas: The replicas whose configuration is written, or None for all. The user may
+            have edited the others.
 
     Raises:
-        CommandError: The directory cannot be written.
+        CommandError: The directory is not writable.
     """
     try:
         str(directory).encode()
     except UnicodeEncodeError:
-        text = "must have a name in UTF-8, or its brokers' configuration cannot tell it"
+        text = "must have a name in UTF-8, because the path is stored in broker.toml"
         raise UsageError(f"{directory} {text}") from None
     try:
         make_folder(directory)
@@ -75,7 +74,7 @@ def save_layout(
         content = {
             "version": FORMAT_VERSION,
             "directory": str(directory),
-            **asdict(layout, dict_factory=without_nones),  # earlier versions know fewer fields
+            **asdict(layout, dict_factory=without_nones),  # for older versions
         }
         write_whole(layout_path(directory), json.dumps(content, indent=2).encode() + b"\n")
     except OSError as error:
@@ -83,14 +82,13 @@ def save_layout(
 
 
 def follow_move(directory: Path, layout: LocalLayout) -> None:
-    """Makes the replicas of a directory that was moved or copied use the data that lies in it.
+    """Point `data_directory` in each `broker.toml` to a moved or copied directory.
 
-    Their `broker.toml` names the place where it was written. Whoever has put the data somewhere
-    else on purpose is left alone.
+    A `data_directory` that the user has set to another location is left unchanged.
 
     Args:
-        directory: Where the data directory lies now, resolved.
-        layout: Its plan.
+        directory: The resolved current path of the data directory.
+        layout: The layout stored in it.
 
     Raises:
         CommandError: A file cannot be read or written.
@@ -107,21 +105,22 @@ def follow_move(directory: Path, layout: LocalLayout) -> None:
                 write_whole(home / "broker.toml", _with_data_directory(text, home).encode())
         save_layout(directory, layout, new_replicas=[])
     except (OSError, ValueError, KeyError) as error:
-        raise CommandError(f"cannot follow the move to {directory}: {error}") from error
+        raise CommandError(
+            f"cannot update the cluster's files after the move to {directory}: {error}"
+        ) from error
 
 
 def add_grpc_ports(
     directory: Path, layout: LocalLayout, is_free: Callable[[int], bool]
 ) -> LocalLayout:
-    """Gives the replicas of an older plan a port for gRPC clients each; moves no other port.
+    """Assign a gRPC port to each replica that has none, and return the new layout.
+
+    A port already set in `broker.toml` is kept. No other port changes.
 
     Args:
         directory: The data directory.
-        layout: Its plan.
-        is_free: Whether a port can be bound.
-
-    Returns:
-        The plan as it is now. Whoever has set the port in a `broker.toml` is right.
+        layout: The layout stored in it.
+        is_free: Returns whether a port can be bound.
 
     Raises:
         CommandError: A file cannot be read or written.
@@ -139,7 +138,7 @@ def add_grpc_ports(
             if port is None:
                 port = next(each for each in range(port_after, 65_536) if is_free(each))
                 port_after = port + 1
-                # Before all sections.
+                # A top-level key must precede all tables.
                 write_whole(path, f"grpc_port = {port}\n{text}".encode())
             group = find_group(layout, group.name)
             changed = replace(replica, grpc_port=port)
@@ -152,34 +151,35 @@ def add_grpc_ports(
 
 
 def _was_home(named: Path, home: Path, written_in: str | None) -> bool:
-    """Whether a replica's configuration names the folder that is `home` now, where it was before.
+    """Return whether `named` is the path that `home` had before the move.
 
     Args:
-        named: The data directory in the configuration.
-        home: The replica's folder now.
-        written_in: Where the plan was written; earlier versions did not note it.
+        named: The `data_directory` in the replica's configuration.
+        home: The replica's current directory.
+        written_in: The previous path of the cluster's directory. Older versions omit it.
     """
     if named == home or named.name != home.name:
         return False
     if written_in is not None:
         return named.parent == Path(written_in)
-    # The original's folder has a configuration beside the data; another disk has data only.
+    # The source of a copy has a broker.toml next to the data; a separate data disk does not.
     return (home / "log").exists() and (not named.exists() or (named / "broker.toml").exists())
 
 
 def _with_data_directory(text: str, home: Path) -> str:
-    """Returns a configuration with another data directory and all else as somebody has left it."""
-    lines = text.splitlines(keepends=True)
-    [at] = [number for number, line in enumerate(lines) if line.startswith("data_directory")]
-    lines[at] = render_toml({"data_directory": str(home)})
-    return "".join(lines)
+    """Return the text of a `broker.toml` with only `data_directory` changed."""
+    import tomlkit  # only needed after a move, so `dledger up` usually skips the import
+
+    document = tomlkit.parse(text)
+    document["data_directory"] = str(home)
+    return document.as_string()
 
 
 def load_layout(directory: Path) -> LocalLayout | None:
-    """Returns the plan of a data directory, or `None` if it holds none.
+    """Return the layout stored in a data directory, or None if there is none.
 
     Raises:
-        CommandError: There is one, but it cannot be read.
+        CommandError: The layout file is unreadable or invalid.
     """
     path = layout_path(directory)
     try:
@@ -213,7 +213,7 @@ def broker_settings(
     home: Path,
     shared_address: str | None,
 ) -> dict[str, Any]:
-    """Returns the content of one replica's `broker.toml`."""
+    """Return the content of one replica's `broker.toml`."""
     settings: dict[str, Any] = {
         "cluster_name": layout.cluster_name,
         "broker_name": group.name,
@@ -232,10 +232,9 @@ def broker_settings(
 
 
 def decided_variables(specs: Iterable[ClusterSpec]) -> frozenset[str]:
-    """Returns the variables that brokers must not get, since they would overrule a decision.
+    """Return the environment variables to withhold from brokers.
 
-    Args:
-        specs: What was asked for; what else a replica needs to be itself is always decided.
+    These variables would override a replica's identity or a setting in one of the specs.
     """
     identity = dict.fromkeys(("broker_name", "replica_id", "data_directory", "replicas"))
     settings = [identity, *(spec.settings for spec in specs)]
@@ -254,12 +253,12 @@ def _variables(prefix: str, settings: Mapping[str, Any]) -> Iterator[str]:
 def _shared_address(
     directory: Path, group: GroupPlace, new_replicas: Collection[str]
 ) -> str | None:
-    """Returns where official clients find whoever leads a group.
+    """Return the address at which RocketMQ's clients reach a broker group's current leader.
 
-    What the group's other replicas have, `None` included: the replica that gave it its port may
-    have been removed since, and somebody may have chosen another. For a new group the port of the
-    first replica, on another loopback address: free wherever that one is. Where there is no such
-    address (macOS), the leader goes without.
+    An existing broker group keeps the value of its other replicas, even None: the replica that
+    supplied the port may have been removed, or the user may have changed the address. A new broker
+    group uses its first replica's port on 127.0.0.2, which is free whenever the replica's own
+    address is. Where 127.0.0.2 does not exist (macOS), the leader runs without a shared address.
     """
     for other in group.replicas:
         if other.id in new_replicas:

@@ -1,10 +1,10 @@
-"""Adds, removes and rebuilds the replicas of a broker group, with all that belongs to it.
+"""Adding, removing and rebuilding the replicas of a broker group.
 
-A replica that is added, or rebuilt because its data is lost, is somebody new to its group: the
-leader gives it an incarnation, its data directory is prepared for that, it catches up as a learner
-and becomes a voter by itself. Whoever it was before is removed first and for good.
+An added or rebuilt replica is a new Raft member. The leader assigns it an incarnation, and its data
+directory is prepared for that incarnation. It catches up as a learner and is then promoted to voter
+automatically. Any previous incarnation is first removed permanently.
 
-Every step can be repeated: a command that was interrupted is simply run again.
+Every step is idempotent, so an interrupted command can be run again.
 """
 
 from __future__ import annotations
@@ -29,33 +29,33 @@ CATCH_UP_S = 600.0
 SETTLE_S = 10.0  # longer than a proposal may wait for a majority
 _POLL_S = 0.1
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 
 
 class GroupMembers:
-    """The replicas of one broker group. Blocking; one thread at a time."""
+    """Membership operations on one broker group. Blocking and not thread-safe."""
 
-    def __init__(self, admin: Admin, group: str, say: Say = lambda _text: None) -> None:
-        """Looks after one group.
+    def __init__(self, admin: Admin, group: str, report: Reporter = lambda _text: None) -> None:
+        """Manage the broker group `group`.
 
         Args:
-            admin: Started; the caller closes it.
-            group: The broker group's name.
-            say: Gets a line for every step.
+            admin: A started client. The caller closes it.
+            group: The name of the broker group.
+            report: Called with a progress line for each step.
         """
         self._admin = admin
         self.group = group
-        self._say = say
+        self._report = report
 
     def configuration(self) -> GroupConfiguration:
-        """Returns who belongs to the group for certain, as its leader says."""
+        """Return the committed membership, as reported by the leader."""
         return self._admin.replicas(self.group)
 
     def settled(self) -> GroupConfiguration:
-        """Returns who belongs to the group when no change is under way: waits for its outcome.
+        """Wait until no membership change is in progress, and return the membership.
 
         Raises:
-            CommandError: It cannot be known yet.
+            CommandError: The outcome of a change is still unknown.
         """
         deadline = time.monotonic() + SETTLE_S
         while not (found := self.configuration()).is_settled:
@@ -69,32 +69,32 @@ class GroupMembers:
         return found
 
     def remove(self, replica_id: str) -> GroupConfiguration:
-        """Removes a replica for good. A leader hands over first. Does nothing if it is gone.
+        """Remove a replica permanently, if it is a member. A leader transfers leadership first.
 
         Raises:
-            BrokerResponseError: The leader refused, e.g. since the majority would be lost.
-            CommandError: It is not known yet whether it was removed.
+            BrokerResponseError: The leader rejected the change, for example to keep a majority.
+            CommandError: The outcome is unknown.
         """
         before = self.settled()
         if before.member(replica_id) is None:
-            self._say(f"{replica_id} is not a replica of {self.group} (any more)")
+            self._report(f"{replica_id} is not a replica of {self.group} (any more)")
             return before
         try:
             changed = self._admin.remove_replica(self.group, replica_id)
         except DLedgerError:
-            # Or an attempt whose answer was lost has done it.
+            # An attempt whose response was lost may have succeeded.
             changed = self.settled()
             if changed.member(replica_id) is not None:
                 raise
-        self._say(f"{replica_id} was removed from {self.group} (entry {changed.index})")
+        self._report(f"{replica_id} was removed from {self.group} (entry {changed.index})")
         return changed
 
     def add(self, replica_id: str, address: str, raft_address: str) -> GroupConfiguration:
-        """Makes a replica a learner of the group.
+        """Add a replica to the broker group as a learner.
 
         Raises:
-            BrokerResponseError: The leader refused.
-            CommandError: It is not known yet whether it was added.
+            BrokerResponseError: The leader rejected the change.
+            CommandError: The outcome is unknown.
         """
         before = self.settled()
         try:
@@ -105,7 +105,7 @@ class GroupMembers:
             if member is None or member.incarnation < before.next_incarnation:
                 raise
         member = _require(changed, replica_id)
-        self._say(
+        self._report(
             f"{replica_id} joins {self.group} as a learner (incarnation {member.incarnation})"
         )
         return changed
@@ -113,18 +113,20 @@ class GroupMembers:
     def join(
         self, replica_id: str, address: str, raft_address: str, directory: Path
     ) -> GroupMember:
-        """Removes who had this name, adds it anew, and prepares its data directory.
+        """Replace any member with this ID by a new incarnation and prepare its directory.
+
+        The directory is untouched if the membership change fails.
 
         Args:
-            replica_id: Of a process that does not run.
-            address: Where clients will reach it.
-            raft_address: Where the other replicas will reach it.
-            directory: Its data directory. What lies there is moved aside, not deleted.
+            replica_id: The ID of a replica whose process is not running.
+            address: The replica's address for clients.
+            raft_address: The replica's address for its peers.
+            directory: The replica's data directory. Existing data is moved aside, not deleted.
 
         Raises:
-            BrokerResponseError: The leader refused; the directory is untouched.
-            CommandError: It is not known yet whether the group has changed; likewise.
-            DataDirectoryLockedError: A process uses the directory; nothing was done.
+            BrokerResponseError: The leader rejected the change.
+            CommandError: The outcome of the change is unknown.
+            DataDirectoryLockedError: A process is using the directory. Nothing was changed.
         """
         check_unused(directory)
         if self.settled().member(replica_id) is not None:
@@ -133,15 +135,15 @@ class GroupMembers:
         member = _require(configuration, replica_id)
         aside = move_aside(directory, time.strftime("%Y%m%d-%H%M%S"))
         if aside is not None:
-            self._say(f"its old data lies in {aside}")
+            self._report(f"its old data was moved to {aside}")
         write_joining(directory, Joining(replica_id, member.incarnation, configuration))
         return member
 
     def check_majority_without(self, name: str) -> None:
-        """Refuses to stop a replica that its group needs: there would be nobody to rebuild it.
+        """Check that the broker group keeps a majority without a replica, as a rebuild needs.
 
         Raises:
-            CommandError: The others that answer are no majority.
+            CommandError: The other responding voters are not a majority.
         """
         voters = {member.id: member for member in self.configuration().members if member.is_voter}
         others = [each for each in voters.values() if each.id != name and self._answers(each)]
@@ -165,15 +167,15 @@ class GroupMembers:
         timeout_s: float = CATCH_UP_S,
         why_down: Callable[[], str | None] = lambda: None,
     ) -> GroupConfiguration:
-        """Waits until a replica has caught up and counts.
+        """Wait until a replica has caught up and become a voter.
 
         Args:
-            member: From `join`.
-            timeout_s: For all of it.
-            why_down: Says why its process does not run, None if it runs or nobody knows.
+            member: The result of `join`.
+            timeout_s: The maximum total wait.
+            why_down: Returns why the process is not running, or None if it is or may be running.
 
         Raises:
-            CommandError: It did not in time (it stays a learner), it was removed, or it is down.
+            CommandError: The replica was removed, is down, or is still a learner at the timeout.
         """
         deadline = time.monotonic() + timeout_s
         told = ""
@@ -183,12 +185,12 @@ class GroupMembers:
                 configuration = self.configuration()
                 now = configuration.member(member.id)
             except DLedgerError:
-                pass  # there is no leader just now
+                pass  # no leader at the moment
             else:
                 if now is None or now.incarnation != member.incarnation:
                     raise CommandError(f"{member.id} was removed from {self.group} meanwhile")
                 if now.is_voter:
-                    self._say(f"{member.id} has caught up and votes")
+                    self._report(f"{member.id} has caught up and votes")
                     return configuration
             reason = why_down()
             if reason is not None:
@@ -196,7 +198,7 @@ class GroupMembers:
             progress = self._progress(member)
             if progress != told:
                 told = progress
-                self._say(progress)
+                self._report(progress)
             if time.monotonic() >= deadline:
                 raise CommandError(
                     f"{member.id} has not caught up within {timeout_s:g} s; it becomes a voter "
@@ -217,14 +219,14 @@ class GroupMembers:
             except DLedgerError:
                 table = {}
         goal = table.get("commitIndex", "?")
-        return f"{member.id} catches up: entry {own.get('durableIndex', '?')} of {goal}"
+        return f"{member.id} is catching up: entry {own.get('durableIndex', '?')} of {goal}"
 
 
 def check_unused(directory: Path) -> None:
-    """Refuses if a process uses a data directory.
+    """Check that no process is using a data directory.
 
     Raises:
-        DataDirectoryLockedError: One does.
+        DataDirectoryLockedError: The directory is in use.
     """
     if not (directory / "log").is_dir():
         return
@@ -237,34 +239,34 @@ def check_unused(directory: Path) -> None:
 def _require(configuration: GroupConfiguration, replica_id: str) -> GroupMember:
     member = configuration.member(replica_id)
     if member is None:
-        raise UsageError(f"{replica_id} is not a replica of the group")
+        raise UsageError(f"{replica_id} is not a replica of the broker group")
     return member
 
 
 class LocalMembers:
-    """The same for a cluster of `dledger up`: with its plan and its processes."""
+    """Membership operations on a local cluster, including its layout and processes."""
 
-    def __init__(self, cluster: LocalCluster, say: Say = lambda _text: None) -> None:
-        """Looks after the replicas of a cluster on this machine.
+    def __init__(self, cluster: LocalCluster, report: Reporter = lambda _text: None) -> None:
+        """Manage the replicas of a local cluster.
 
         Args:
-            cluster: It runs, with a majority of the group that is to be changed.
-            say: Gets a line for every step.
+            cluster: A running cluster. The broker group to change must have a majority.
+            report: Called with a progress line for each step.
         """
         self._cluster = cluster
-        self._say = say
+        self._report = report
 
     def add(self, group: str, timeout_s: float = CATCH_UP_S) -> str:
-        """Adds a replica to a group, starts it and waits until it votes; returns its name.
+        """Add a replica, start it, wait until it is a voter, and return its ID.
 
         Raises:
-            UsageError: There is no such group.
-            DLedgerError: Nobody leads the group, the leader refused, or it is not known yet whether
-                the group has changed; nothing is left behind here.
-            CommandError: It did not catch up in time, or does not run.
+            UsageError: The broker group does not exist.
+            DLedgerError: There is no leader, the change was rejected, or its outcome is unknown.
+                The replica is removed from the layout again.
+            CommandError: The replica did not catch up in time or is not running.
         """
         find_group(self._cluster.layout, group)
-        self._configuration(group)  # a group that nobody leads would leave a plan without a replica
+        self._configuration(group)  # fail before changing the layout if there is no leader
         place = self._cluster.plan_replica(group)
         try:
             self._join(group, place.id, timeout_s)
@@ -275,35 +277,35 @@ class LocalMembers:
         return place.id
 
     def remove(self, name: str) -> None:
-        """Removes a replica from its group for good, and from the plan; ends its process.
+        """Remove a replica from its broker group and the layout, and stop its process.
 
-        Its directory stays.
+        Its directory is kept.
 
         Raises:
-            BrokerResponseError: The leader refused; nothing has changed.
+            BrokerResponseError: The leader rejected the change. Nothing was changed.
         """
         group = self._cluster.group_of(name)
         with Admin(nameserver=self._cluster.nameserver) as admin:
-            GroupMembers(admin, group, self._say).remove(name)
+            GroupMembers(admin, group, self._report).remove(name)
         self._cluster.stop_one(name)
         self._cluster.drop_replica(name)
-        self._say(f"its data lies in {self._cluster.directory / name}")
+        self._report(f"its data remains in {self._cluster.directory / name}")
 
     def rebuild(self, name: str, timeout_s: float = CATCH_UP_S) -> None:
-        """Gives a replica a new life with nothing, and waits until it votes.
+        """Restart a replica as a new, empty incarnation and wait until it is a voter.
 
-        Its process is stopped if it runs, and started. What it had lies beside, in `old-<time>`.
+        Its previous data is moved to `old-<time>`.
 
         Raises:
-            BrokerResponseError: The leader refused; the replica's data is untouched.
-            CommandError: The others have no majority (nothing was done); or it did not catch up in
-                time, or does not run.
+            BrokerResponseError: The leader rejected the change. The replica's data is untouched.
+            CommandError: The other replicas are not a majority (nothing was changed), or the
+                replica did not catch up in time or is not running.
         """
         group = self._cluster.group_of(name)
         with Admin(nameserver=self._cluster.nameserver) as admin:
-            GroupMembers(admin, group, self._say).check_majority_without(name)
+            GroupMembers(admin, group, self._report).check_majority_without(name)
         if self._cluster.stop_one(name):
-            self._say(f"{name} stopped")
+            self._report(f"{name} stopped")
         self._join(group, name, timeout_s)
 
     def _configuration(self, group: str) -> GroupConfiguration:
@@ -314,9 +316,9 @@ class LocalMembers:
         cluster = self._cluster
         place = next(found for _, found in cluster.layout.replicas() if found.id == name)
         with Admin(nameserver=cluster.nameserver) as admin:
-            members = GroupMembers(admin, group, self._say)
+            members = GroupMembers(admin, group, self._report)
             directory = cluster.directory / name
             member = members.join(name, place.address, place.raft_address, directory)
             cluster.start_one(name)
-            self._say(f"{name} started")
+            self._report(f"{name} started")
             members.wait_voter(member, timeout_s, lambda: cluster.failures().get(name))

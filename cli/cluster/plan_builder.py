@@ -1,7 +1,4 @@
-"""Makes the plan of a cluster: from a list of hosts, or from a cluster that runs.
-
-The plan of a cluster that runs, from what its processes say.
-"""
+"""Creation of a cluster plan from a list of hosts or from a running cluster."""
 
 from __future__ import annotations
 
@@ -32,11 +29,11 @@ from dledger.config import flatten_config, load_config, render_toml
 from dledger.net.addresses import join_address, plain_host, split_address
 from dledger.remoting.bodies.membership import decode_group_configuration
 
-# Of the first replica of a host: for clients, for its peers, for metrics, for gRPC. The next one of
-# that host has them ten further on.
+# Ports of the first replica on a host. Each further replica adds PORT_STEP.
 CLIENT_PORT, RAFT_PORT, METRICS_PORT, GRPC_PORT = 10_911, 10_912, 10_913, 8081
 PORT_STEP = 10
 
+# `cluster init` compares an existing plan with the generated text, including this comment.
 _HEAD = """\
 # Who lives where in this cluster. The same file belongs on every host, where
 #     dledger cluster start          (or `dledger service install`, for systemd)
@@ -48,14 +45,15 @@ _HEAD = """\
 
 @dataclass(frozen=True, kw_only=True)
 class Wanted:
-    """What a new cluster shall be.
+    """The requested shape of a new cluster.
 
     Attributes:
-        hosts: Names or addresses, without ports.
-        groups: Broker groups; None: as many as give each host a replica.
-        replicas: Of each group; None: 3, or 1 on one host.
-        nameservers: None: one on each of the first three hosts.
-        nameserver_hosts: Where they live, if not on the brokers' hosts.
+        hosts: Host names or addresses, without ports.
+        groups: The number of broker groups. Default: enough to give each host a replica.
+        replicas: Replicas per broker group. Default: 3, or 1 on a single host.
+        nameservers: The number of nameservers. Default: one on each of `nameserver_hosts`, or
+            else on each of the first three hosts.
+        nameserver_hosts: The nameservers' hosts, if they differ from the brokers'.
     """
 
     hosts: Sequence[str]
@@ -69,14 +67,10 @@ class Wanted:
 
 
 def split_hosts(text: str, option: str = "--hosts") -> list[str]:
-    """Returns the hosts of `a,b,c`.
-
-    Args:
-        text: As given.
-        option: What it was given for.
+    """Parse a host list such as `a,b,c`. Error messages name `option`.
 
     Raises:
-        UsageError: One is none, has a port, or is there twice.
+        UsageError: The list is empty, or a host is invalid, has a port or is repeated.
     """
     hosts = [plain_host(part.strip()) for part in text.replace(";", ",").split(",") if part.strip()]
     if not hosts:
@@ -92,10 +86,12 @@ def split_hosts(text: str, option: str = "--hosts") -> list[str]:
 
 
 def make_plan(wanted: Wanted) -> dict[str, Any]:
-    """Returns a plan as its file has it: replicas of a group on different hosts, leaders spread.
+    """Return the content of a plan file.
+
+    The replicas of a broker group get different hosts, and preferred leaders are spread evenly.
 
     Raises:
-        UsageError: It makes no sense.
+        UsageError: A count is out of range or needs more hosts.
     """
     hosts = list(wanted.hosts)
     replicas = wanted.replicas
@@ -107,8 +103,8 @@ def make_plan(wanted: Wanted) -> dict[str, Any]:
     check_counts(groups=groups, replicas=replicas)
     if replicas > len(hosts):
         raise UsageError(
-            f"{replicas} replicas of a group need as many hosts, not {len(hosts)}: name more "
-            "hosts, or use --replicas 1"
+            f"{replicas} replicas of a broker group need as many hosts, not "
+            f"{len(hosts)}: name more hosts, or use --replicas 1"
         )
     nameservers = _nameservers(wanted)
     return {
@@ -131,19 +127,21 @@ def _nameservers(wanted: Wanted) -> Sequence[str]:
         count = len(places) if wanted.nameserver_hosts else min(3, len(places))
     most = min(NAMESERVERS_MAX, len(places))
     if not 1 <= count <= most:
-        raise UsageError(f"--nameservers must lie in 1..{most}, one a host, not {count}")
+        raise UsageError(
+            f"--nameservers must be from 1 to {most} (at most one per host), not {count}"
+        )
     return places[:count]
 
 
 def plan_text(plan: Mapping[str, Any]) -> str:
-    """Returns the content of a plan's file."""
+    """Render a plan as TOML, with an introductory comment."""
     return _HEAD + render_toml(plan)
 
 
 def _groups(hosts: Sequence[str], count: int, replicas: int) -> Iterator[dict[str, Any]]:
-    """Yields the groups as the file has them."""
-    taken = Counter[str]()  # replicas of each host
-    leads = Counter[str]()  # groups whose leader it should have
+    """Yield the `[[groups]]` tables of a plan."""
+    taken = Counter[str]()  # replicas per host
+    leads = Counter[str]()  # preferred leaders per host
     for number in range(count):
         chosen = [hosts[(number * replicas + each) % len(hosts)] for each in range(replicas)]
         group = place_group(number, chosen, [_ports(taken[host]) for host in chosen])
@@ -157,7 +155,7 @@ def _groups(hosts: Sequence[str], count: int, replicas: int) -> Iterator[dict[st
 
 
 def _ports(number: int) -> ReplicaPorts:
-    """Returns the ports of a host's replica of this number, from 0."""
+    """Return the ports of a host's replica `number`, counted from 0."""
     step = PORT_STEP * number
     return ReplicaPorts(CLIENT_PORT + step, RAFT_PORT + step, GRPC_PORT + step, METRICS_PORT + step)
 
@@ -168,7 +166,7 @@ def _table(group: GroupPlace, preferred_leader: str | None) -> dict[str, Any]:
     return {**without_nones(fields.items()), "replicas": replicas}
 
 
-# What the plan's own tables say, or nobody has chosen.
+# Settings that follow from the structure of the plan.
 _IDENTITY = frozenset(
     {"replica_id", "replicas", "broker_name", "cluster_name", "nameservers", "data_directory"}
 )
@@ -177,10 +175,10 @@ Texts = Mapping[str, str]
 
 
 def running_plan(nameservers: Sequence[str]) -> dict[str, Any]:
-    """Returns the plan of the cluster that these nameservers know, as its file has it.
+    """Return the content of a plan file that describes a running cluster.
 
     Raises:
-        CommandError: None answers, or a group has no leader: it alone knows who belongs to it.
+        CommandError: No nameserver responds, or a broker group has no leader to report its members.
     """
     status = with_members(ask_cluster(nameservers, discover(nameservers)))
     if not any(server.alive for server in status.nameservers):
@@ -204,13 +202,13 @@ def running_plan(nameservers: Sequence[str]) -> dict[str, Any]:
 
 
 def _ask_settings(group: GroupStatus) -> dict[str, Texts]:
-    """Returns the settings of each replica that answers, as texts."""
+    """Return the settings of each responding replica, as text."""
     found: dict[str, Texts] = {}
     for replica in group.replicas:
         texts = probe.settings(replica.address)
         if texts is not None:
             if texts.get("listen_host") == (split_address(replica.address) or ("",))[0]:
-                del texts["listen_host"]  # as by itself
+                del texts["listen_host"]  # the default
             found[replica.id] = texts
     if group.leader is None or group.leader not in found:
         raise CommandError(f"{group.name} has no leader; see `dledger status`")
@@ -228,7 +226,7 @@ def _group(
     leader = group.replica(str(group.leader))
     answer = probe.call(leader.address, RequestCode.GET_REPLICAS, timeout_s=3.0)
     if answer is None or answer.code != 0:
-        raise CommandError(f"{leader.id} does not say who belongs to {group.name}; try again")
+        raise CommandError(f"{leader.id} did not report the members of {group.name}; try again")
     replicas = []
     for member in decode_group_configuration(bytes(answer.body)).members:
         texts = own.get(member.id, {})
@@ -239,7 +237,7 @@ def _group(
 
 
 def _own(texts: Texts, root: str | None) -> dict[str, str]:
-    """Returns what somebody has chosen for a replica, as texts."""
+    """Return a replica's non-default settings, as text."""
     defaults = dict(flatten_config(load_config(BrokerConfig, overrides=_identity({}))))
     chosen = {
         name: text
@@ -252,7 +250,7 @@ def _own(texts: Texts, root: str | None) -> dict[str, str]:
 
 
 def _common_root(every: Iterable[Texts]) -> str | None:
-    """Returns the folder in which all replicas have one of their own name, if there is one."""
+    """Return ROOT if every replica's data directory is `ROOT/<replica ID>`, else None."""
     roots = set()
     for texts in every:
         directory = Path(texts.get("data_directory", ""))
@@ -261,13 +259,13 @@ def _common_root(every: Iterable[Texts]) -> str | None:
 
 
 def _shared(every: Iterable[Texts]) -> dict[str, str]:
-    """Returns what all have chosen alike."""
+    """Return the settings that have the same value on all replicas."""
     first, *others = every
     return {name: text for name, text in first.items() if all(o.get(name) == text for o in others)}
 
 
 def _typed(texts: Texts) -> dict[str, Any]:
-    """Returns settings as TOML has them: nested, numbers as numbers."""
+    """Convert dotted settings from text to nested, typed values."""
     config = load_config(BrokerConfig, overrides={**_identity(texts), **texts})
     found: dict[str, Any] = {}
     for name in texts:
@@ -280,7 +278,7 @@ def _typed(texts: Texts) -> dict[str, Any]:
 
 
 def _identity(texts: Texts) -> dict[str, object]:
-    """Returns what every configuration needs, such that these settings fit."""
+    """Return placeholders for the required settings, so that `texts` passes validation."""
     name = texts.get("preferred_leader", "a")
     replica = {"id": name, "address": "h:1", "raft_address": "h:2"}
     return {"replica_id": name, "replicas": [replica], "data_directory": "."}

@@ -1,7 +1,4 @@
-"""This host's part of a cluster's plan, as processes.
-
-Gives a replica of a plan that lives on this host a new life, whoever runs it there.
-"""
+"""The processes that a cluster plan assigns to this host: running them and joining replicas."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ from dledger.clock import Clock, SystemClock
 from dledger.net.addresses import join_address, split_address
 from dledger.runtime.private_files import make_folder
 
-# Of a server that would end the same way again: wrong configuration, no member of its group.
+# Exit codes that a restart cannot fix: invalid configuration, removed from the broker group.
 EXITS_FOR_GOOD = frozenset({2, 3})
 Place = TypeVar("Place", NameserverEntry, ReplicaEntry)
 
@@ -39,14 +36,14 @@ ASK_S = 1.0
 
 
 def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
-    """Returns the plan's hosts that are this machine.
+    """Return the hosts of the plan that refer to this machine.
 
     Args:
-        plan: All hosts.
-        named: What the user says; found out if None.
+        plan: The cluster plan.
+        named: The value of `--host`. If None, the hosts are detected.
 
     Raises:
-        UsageError: None of them is.
+        UsageError: No host matches.
     """
     known = plan.hosts()
     if named is not None:
@@ -63,10 +60,10 @@ def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
 
 
 def part_here(places: Sequence[Place], name: str | None, option: str) -> Place:
-    """Returns the nameserver or replica of that name or, without one, the only one of this host.
+    """Return the nameserver or replica called `name`. Default: the only one on this host.
 
     Raises:
-        UsageError: There is none, or more than one.
+        UsageError: There is not exactly one match.
     """
     ids = ", ".join(place.id for place in places) or "none"
     if name is not None:
@@ -77,19 +74,19 @@ def part_here(places: Sequence[Place], name: str | None, option: str) -> Place:
     here = own_hosts([place.host for place in places])
     found = [place for place in places if place.host in here]
     if len(found) != 1:
-        what = f"{len(found)} of them live" if found else "none of them lives"
+        what = f"{len(found)} of them are" if found else "none of them is"
         raise UsageError(f"choose one with {option}: {ids}; {what} on this host")
     return found[0]
 
 
 def listen_address(place: NameserverEntry) -> str:
-    """Returns where a nameserver of this machine listens."""
+    """Return the address that a nameserver on this machine binds."""
     port = (split_address(place.address) or ("", 0))[1]
     return join_address(listen_host(place.host), port)
 
 
 def tls_options(plan: ClusterPlan) -> list[str]:
-    """Returns the options by which a nameserver trusts whom the brokers trust."""
+    """Return the nameserver options that match the brokers' TLS and access settings."""
     options = {
         "--tls": ("tls", "mode"),
         "--tls-certificate": ("tls", "certificate"),
@@ -107,13 +104,13 @@ def tls_options(plan: ClusterPlan) -> list[str]:
 def planned_processes(
     plan: ClusterPlan, path: Path, hosts: Collection[str], data: Path
 ) -> list[ProcessPlan]:
-    """Returns how the processes of some hosts are started, nameservers first.
+    """Return the launch specifications of the processes on `hosts`, nameservers first.
 
     Args:
-        plan: Of the cluster.
-        path: Where it lies; brokers read it themselves.
-        hosts: Whose part is wanted.
-        data: Has a folder for each process.
+        plan: The cluster plan.
+        path: The plan's file, which the brokers read themselves.
+        hosts: The hosts to include.
+        data: The directory that has a subdirectory for each process.
     """
     processes = [
         nameserver_process(data / place.id, listen_address(place), tls_options(plan))
@@ -129,7 +126,7 @@ def planned_processes(
 
 
 def plan_layout(plan: ClusterPlan) -> Layout:
-    """Returns who lives where."""
+    """Return the layout that a cluster plan describes."""
     return Layout(
         cluster_name=plan.cluster_name,
         nameservers=tuple(
@@ -153,20 +150,19 @@ def plan_layout(plan: ClusterPlan) -> Layout:
 
 
 class HostPart:
-    """Runs processes and starts again what ends by itself."""
+    """A supervisor of this host's processes that restarts them when they exit."""
 
     def __init__(self, processes: Sequence[ProcessPlan], clock: Clock | None = None) -> None:
-        """Takes what shall run; nothing is started yet."""
         self._processes = processes
         self._clock = clock or SystemClock()
         self._supervisor = Supervisor(self._clock)
         self._pauses = dict.fromkeys((process.name for process in processes), RESTART_MIN_S)
         self._began: dict[str, float] = {}
-        self._due: dict[str, float] = {}  # when those that ended are started again
+        self._due: dict[str, float] = {}  # restart times of exited processes
         self._given_up: set[str] = set()
 
     def start(self) -> list[str]:
-        """Starts what does not run; returns the names.
+        """Start the processes that are not running and return their names.
 
         Raises:
             CommandError: A process could not be started.
@@ -176,14 +172,11 @@ class HostPart:
             self._start(process)
         return [process.name for process in missing]
 
-    def look(self, say: Callable[[str], None]) -> bool:
-        """Sees to processes that have ended: each is started again after a pause that grows.
-
-        Args:
-            say: Gets a line for each change.
+    def poll(self, report: Callable[[str], None]) -> bool:
+        """Restart exited processes with exponential backoff, and report each change to `report`.
 
         Returns:
-            Whether anything runs or will run.
+            Whether any process is running or will be restarted.
         """
         now = self._clock.monotonic()
         for process in self._processes:
@@ -191,41 +184,41 @@ class HostPart:
             if name in self._given_up or self._supervisor.running_pid(process) is not None:
                 continue
             if name not in self._due:
-                self._note_end(process, now, say)
+                self._note_end(process, now, report)
             elif now >= self._due[name]:
                 del self._due[name]
                 self._start(process)
-                say(f"{name} was started again")
+                report(f"{name} was started again")
         return len(self._given_up) < len(self._processes)
 
     def stop(self, grace_s: float) -> list[StopResult]:
-        """Stops the brokers, then the nameservers, to which they say goodbye."""
+        """Stop the brokers first, so that they can unregister, and then the nameservers."""
         return self._supervisor.stop_servers(self._processes, grace_s)
 
     def failures(self) -> dict[str, str]:
-        """Returns the processes that do not run, with the last lines of their logs."""
+        """Return the exit status and last log lines of each process that is not running."""
         return self._supervisor.failures(self._processes)
 
     def _start(self, process: ProcessPlan) -> None:
         self._supervisor.start(process)
         self._began[process.name] = self._clock.monotonic()
 
-    def _note_end(self, process: ProcessPlan, now: float, say: Callable[[str], None]) -> None:
+    def _note_end(self, process: ProcessPlan, now: float, report: Callable[[str], None]) -> None:
         pid = self._supervisor.last_pid(process)
         code = None if pid is None else self._supervisor.exit_code(pid)
-        say(self._supervisor.describe_end(process))
+        report(self._supervisor.describe_end(process))
         if code in EXITS_FOR_GOOD:
             self._given_up.add(process.name)
             return
         if now - self._began.get(process.name, now) > RESTART_MAX_S:
-            self._pauses[process.name] = RESTART_MIN_S  # it was well
+            self._pauses[process.name] = RESTART_MIN_S  # it was stable: reset the backoff
         pause_s = self._pauses[process.name]
         self._due[process.name] = now + pause_s
         self._pauses[process.name] = min(2 * pause_s, RESTART_MAX_S)
 
 
 class LeaderWatch:
-    """Says who leads the groups that have a replica here or, after a while, for whom they wait."""
+    """A reporter of leader changes in the broker groups with a replica on this host."""
 
     def __init__(
         self,
@@ -234,13 +227,13 @@ class LeaderWatch:
         patience_s: float,
         clock: Clock | None = None,
     ) -> None:
-        """Prepares asking.
+        """Create the watcher.
 
         Args:
-            plan: Of the cluster.
-            hosts: Those that are this machine.
-            patience_s: Before that no word is said of a group without a leader.
-            clock: For it.
+            plan: The cluster plan.
+            hosts: The hosts that refer to this machine.
+            grace_s: The grace period before a missing leader is reported.
+            clock: The clock for the grace period and the poll interval.
         """
         here = [replica for replica in plan.replicas() if replica.host in hosts]
         groups = {replica.broker_name for replica in here}
@@ -251,11 +244,11 @@ class LeaderWatch:
         self._due = self._clock.monotonic() + patience_s
         self._next = 0.0
 
-    def look(self, say: Callable[[str], None]) -> bool:
-        """Asks all replicas, at most once a second; says what has changed.
+    def poll(self, report: Callable[[str], None]) -> bool:
+        """Poll the replicas, at most once a second, and report changes to `report`.
 
         Returns:
-            Whether something has been said of every group.
+            Whether every broker group has been reported at least once.
         """
         now = self._clock.monotonic()
         if now >= self._next:
@@ -264,16 +257,16 @@ class LeaderWatch:
                 text = describe_leader(group, self._here)
                 if self._told.get(group.name) != text and (group.leader or now >= self._due):
                     self._told[group.name] = text
-                    say(text)
+                    report(text)
         return len(self._told) == len({question.group for question in self._questions})
 
 
 def describe_leader(group: GroupStatus, here: Collection[str] = ()) -> str:
-    """Returns who leads a group, or why nobody does and what helps.
+    """Describe a broker group's leader, or why it has none and how to fix that.
 
     Args:
-        group: As it was asked.
-        here: The replicas of this machine.
+        group: The status of the broker group.
+        here: The IDs of the replicas on this machine.
     """
     if group.leader is not None:
         return f"{group.name} serves, led by {group.leader}"
@@ -304,48 +297,51 @@ def join_planned(
     *,
     group: str | None = None,
     timeout_s: float,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
 ) -> str:
-    """Has a replica leave its group if it was in it, and join it with nothing; starts it.
+    """Join a replica on this host to its broker group as a new, empty incarnation.
+
+    Any previous incarnation is removed first. The replica is then started.
 
     Args:
-        path: Where the plan lies.
-        plan: Of the cluster.
-        name: Which replica; None: the only one of this host.
-        group: Whose it must be, if that matters.
-        timeout_s: How long it may take to catch up.
-        say: Gets a line for every step.
+        path: The plan's file.
+        plan: The cluster plan.
+        name: The replica's ID. Default: the only replica on this host.
+        group: If given, the broker group that the replica must belong to.
+        timeout_s: The maximum time to catch up.
+        report: Called with a progress line for each step.
 
     Returns:
-        Its name, when it votes.
+        The replica's ID, once it is a voter.
 
     Raises:
-        UsageError: No such replica lives here.
-        DLedgerError: The others have no majority, or the leader refused: nothing was done here.
-        CommandError: It did not catch up in time, or cannot be started.
+        UsageError: The replica is not on this host.
+        DLedgerError: The other replicas are not a majority, or the leader rejected the change.
+            The replica's data is untouched.
+        CommandError: The replica did not catch up in time or cannot be started.
     """
     places = [each for each in plan.replicas() if group in (None, each.broker_name)]
     if not places:
-        raise UsageError(f"{path} has no group {group}")
+        raise UsageError(f"{path} has no broker group {group}")
     place = part_here(places, name, "REPLICA")
     settings = plan.config(place)
     runner = _Runner(path, plan, place.id, place.host)
     runner.check_user(plan.data_directory)
     with Admin(nameserver=plan.nameserver_addresses) as admin:
-        members = GroupMembers(admin, place.broker_name, say)
+        members = GroupMembers(admin, place.broker_name, report)
         members.check_majority_without(place.id)
         runner.stop()
         _own_root(plan.data_directory)
         own = settings.replica
         member = members.join(own.id, own.address, own.raft_address, settings.data_directory)
         runner.start()
-        say(f"{place.id} started")
+        report(f"{place.id} started")
         members.wait_voter(member, timeout_s, runner.why_down)
     return place.id
 
 
 class _Runner:
-    """Stops and starts a replica of this host: by systemd, or as `cluster start` does."""
+    """Control of one replica's process, through systemd if it has a unit."""
 
     def __init__(self, path: Path, plan: ClusterPlan, name: str, host: str) -> None:
         self._unit = systemd.unit_of("broker", name)
@@ -354,10 +350,10 @@ class _Runner:
         self._supervisor = Supervisor(SystemClock())
 
     def check_user(self, root: Path) -> None:
-        """Refuses root where the servers are another user's: it could not read what root writes.
+        """Reject root if another user runs the servers and could not read root's files.
 
         Raises:
-            UsageError: They are, and systemd does not run them.
+            UsageError: Another user owns the directory and systemd does not run the replica.
         """
         if self._unit is None and os.geteuid() == 0 and root.exists() and root.stat().st_uid != 0:
             raise UsageError(f"run this as the user who owns {root} and runs the servers")
@@ -382,10 +378,10 @@ class _Runner:
 
 
 def _own_root(root: Path) -> None:
-    """Makes the folder in which a host keeps its part, if its disk is a new one.
+    """Create the host's data directory, as on a replaced disk, for the service user.
 
     Raises:
-        CommandError: It cannot be made.
+        CommandError: The directory cannot be created.
     """
     try:
         make_folder(root)

@@ -1,4 +1,4 @@
-"""The ports of a cluster on this machine: who needs which, and whether they are free."""
+"""Availability checks for the ports of a local cluster."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ _OUTGOING_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def check_ports(layout: LocalLayout, names: Collection[str], *, is_planned: bool) -> None:
-    """Refuses if a port is taken that a process needs.
+    """Check that the ports of the processes in `names` are free.
 
     Args:
-        layout: The plan.
-        names: The processes that are to be started.
-        is_planned: The cluster is there, with these ports.
+        layout: The cluster's layout.
+        names: The processes about to be started.
+        is_planned: Whether the cluster already exists, so that its ports are fixed.
 
     Raises:
-        PortTakenError: One is.
+        PortTakenError: A port is unavailable.
     """
     for address, what in _needed(layout, names):
         check_port_free(address, what, is_planned=is_planned)
 
 
 def _needed(layout: LocalLayout, names: Collection[str]) -> Iterator[tuple[str, str]]:
-    """Yields addresses, and what they are for."""
+    """Yield each required address with its purpose."""
     for nameserver in layout.nameservers:
         if nameserver.id in names:
             yield nameserver.address, f"for {nameserver.id}"
@@ -44,19 +44,19 @@ def _needed(layout: LocalLayout, names: Collection[str]) -> Iterator[tuple[str, 
 
 
 def check_port_free(address: str, what: str, *, is_planned: bool = False) -> None:
-    """Refuses if a port is taken.
+    """Check that an address can be bound.
 
     Args:
         address: `host:port`.
-        what: What it is needed for.
-        is_planned: The cluster is there, with this port.
+        what: The port's purpose, for the error message.
+        is_planned: Whether the cluster already exists, so that its ports are fixed.
 
     Raises:
-        PortTakenError: It is.
+        PortTakenError: The port is unavailable.
     """
     host, _, port = address.rpartition(":")
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe_socket:
-        # As the servers do: a port whose connections are still in TIME_WAIT is free.
+        # Bind as the servers do, so that connections in TIME_WAIT do not block the port.
         probe_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe_socket.bind((host, int(port)))
@@ -68,9 +68,9 @@ def check_port_free(address: str, what: str, *, is_planned: bool = False) -> Non
 
 
 def _explain(error: OSError, port: int) -> str:
-    """Returns why a port cannot be bound, and what to do about it."""
+    """Return why a port cannot be bound, with the remedy."""
     if error.errno == errno.EACCES:
-        return "is not permitted to this user; run as one who may use it"
+        return "is not permitted to this user; run as a user who may bind it"
     if error.errno != errno.EADDRINUSE:
         return f"cannot be used: {error.strerror}; check the network of this machine"
     outgoing = _outgoing_ports()
@@ -83,7 +83,7 @@ def _explain(error: OSError, port: int) -> str:
 
 
 def _outgoing_ports() -> range:
-    """Returns the ports that Linux gives to outgoing connections; none on other systems."""
+    """Return Linux's ephemeral port range, or an empty range on other systems."""
     try:
         first, last = map(int, _OUTGOING_PORTS.read_text().split())
     except OSError:
@@ -92,7 +92,7 @@ def _outgoing_ports() -> range:
 
 
 def is_port_free(port: int) -> bool:
-    """Returns whether a port of this machine can be bound."""
+    """Return whether a loopback port can be bound."""
     with suppress(PortTakenError):
         check_port_free(f"{HOST}:{port}", "")
         return True
@@ -100,10 +100,10 @@ def is_port_free(port: int) -> bool:
 
 
 def free_port_base(count: int, start: int = 20_000, stop: int = 32_000) -> int:
-    """Returns the first of `count` consecutive ports that are free right now.
+    """Return the first of `count` consecutive ports that are currently free.
 
-    For the demo and measurements. Chance (the pid) spreads concurrent callers; a port may still be
-    taken between this look and its use, which the start then reports.
+    Used by the demo and benchmarks. The search starts at an offset derived from the pid to separate
+    concurrent callers. If a port is taken before it is used, the cluster's start reports that.
     """
     span = stop - start - count
     first = os.getpid() * 37 % span
@@ -111,7 +111,7 @@ def free_port_base(count: int, start: int = 20_000, stop: int = 32_000) -> int:
         base = start + (first + attempt) % span
         with ExitStack() as stack, suppress(OSError):
             for port in range(base, base + count):
-                # Without SO_REUSEADDR: a port that somebody keeps for later is not free.
+                # No SO_REUSEADDR: a port that another process has reserved is not free.
                 stack.enter_context(socket.socket()).bind((HOST, port))
             return base
     raise CommandError(f"no {count} free ports in a row between {start} and {stop}")

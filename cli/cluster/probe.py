@@ -1,8 +1,7 @@
-"""Short blocking questions to servers, for `up` and `status`: no loop, no client, quick to import.
+"""Short blocking requests for `up` and `status`, which avoid importing asyncio and the client.
 
-A server that does not answer in time simply yields `None`: whether that is bad is for the caller
-to say. One that does not let us in, or refuses to tell, has answered: that is an error, one of
-`UNWELCOME`.
+A server that does not respond in time yields `None`, and the caller decides whether that is an
+error. A server that rejects the connection or denies the request raises one of `AUTH_ERRORS`.
 """
 
 from __future__ import annotations
@@ -50,15 +49,15 @@ def call(
     body: bytes = b"",
     timeout_s: float = 1.0,
 ) -> Command | None:
-    """Returns a server's answer, or `None` if there is none in time.
+    """Send a request and return the response, or None if none arrives in time.
 
     Args:
         address: `host:port`.
         code, ext, body: The request.
-        timeout_s: For connecting and for each read.
+        timeout_s: The timeout for connecting and for each read.
 
     Raises:
-        NotAdmittedError: There is no TLS with it, for one certificate or the other.
+        NotAdmittedError: The TLS handshake failed because either side rejected a certificate.
     """
     place = split_address(address)
     if place is None:
@@ -83,7 +82,7 @@ def call(
 
 
 def _signed(ext: Mapping[str, object] | None, body: bytes) -> Mapping[str, object] | None:
-    """Returns a request's fields with the signature of the user whom the environment names."""
+    """Return a request's fields, signed with the credentials from the environment, if any."""
     credentials = client_credentials()
     if credentials is None:
         return ext
@@ -92,7 +91,7 @@ def _signed(ext: Mapping[str, object] | None, body: bytes) -> Mapping[str, objec
 
 
 def _connect(place: tuple[str, int], timeout_s: float) -> socket.socket:
-    """Connects as the environment says: privately (`DLEDGER_TLS`), or in plain text."""
+    """Connect with TLS or in plain text, according to `DLEDGER_TLS`."""
     connection = _open(*place, timeout_s)
     tls = client_tls()
     if tls is None:
@@ -112,7 +111,7 @@ def _connect(place: tuple[str, int], timeout_s: float) -> socket.socket:
 def _open(host: str, port: int, timeout_s: float) -> socket.socket:
     if numeric_address(host) is not None:
         return socket.create_connection((host, port), timeout=timeout_s)
-    from dledger.net.dns import NAMES  # with asyncio, which takes its time to import
+    from dledger.net.dns import NAMES  # imports asyncio, which is slow
 
     *first, last = NAMES.find_blocking(host)
     for address in first:
@@ -122,7 +121,7 @@ def _open(host: str, port: int, timeout_s: float) -> socket.socket:
 
 
 def broker_runtime(address: str, *, timeout_s: float = 1.0) -> dict[str, str] | None:
-    """Returns what a broker replica says about itself: `replicaId`, `raftRole`, `raftTerm`, ..."""
+    """Return a replica's runtime information: `replicaId`, `raftRole`, `raftTerm`, ..."""
     answer = call(address, RequestCode.GET_BROKER_RUNTIME_INFO, timeout_s=timeout_s)
     content = _content(answer, address)
     table = content.get("table") if content else None
@@ -132,13 +131,13 @@ def broker_runtime(address: str, *, timeout_s: float = 1.0) -> dict[str, str] | 
 
 
 def member_addresses(table: Mapping[str, str]) -> dict[str, str]:
-    """Returns the addresses of a group's members by id, from a replica's runtime information."""
+    """Return the member addresses by replica ID from a replica's runtime information."""
     parts = table.get("raftMembers", "").split(";")
     return dict(part.partition("=")[::2] for part in parts if "=" in part)
 
 
 def look_at(address: str, *, timeout_s: float = 1.0) -> tuple[dict[str, str] | None, str]:
-    """Returns what a replica says about itself, or None and why it did not let us look, if so."""
+    """Return a replica's runtime information or None, and the reason if access was denied."""
     try:
         return broker_runtime(address, timeout_s=timeout_s), ""
     except UNWELCOME as error:
@@ -148,7 +147,7 @@ def look_at(address: str, *, timeout_s: float = 1.0) -> tuple[dict[str, str] | N
 def cluster_addresses(
     nameserver: str, *, timeout_s: float = 1.0
 ) -> dict[str, dict[int, str]] | None:
-    """Returns broker addresses by broker name and id, as a nameserver knows them."""
+    """Return a nameserver's broker addresses, by broker group and broker ID."""
     answer = call(nameserver, RequestCode.GET_BROKER_CLUSTER_INFO, timeout_s=timeout_s)
     content = _content(answer, nameserver)
     table = content.get("brokerAddrTable") if content else None
@@ -163,7 +162,7 @@ def cluster_addresses(
 
 
 def remembered_groups(nameserver: str, *, timeout_s: float = 1.0) -> set[str]:
-    """Returns the broker groups that ever registered with a nameserver, as far as it knows."""
+    """Return all broker groups that a nameserver remembers as having registered."""
     ext = {"namespace": BROKER_GROUPS_NAMESPACE}
     answer = call(nameserver, RequestCode.GET_KVLIST_BY_NAMESPACE, ext, timeout_s=timeout_s)
     content = _content(answer, nameserver)
@@ -172,10 +171,10 @@ def remembered_groups(nameserver: str, *, timeout_s: float = 1.0) -> set[str]:
 
 
 def settings(address: str, *, timeout_s: float = 3.0) -> dict[str, str] | None:
-    """Returns the settings that hold on a replica, as texts; None if it does not answer.
+    """Return a replica's effective settings as text, or None if it does not respond.
 
     Raises:
-        NotPermittedError: The user may not see them.
+        NotPermittedError: The user may not read the settings.
     """
     answer = call(address, RequestCode.GET_BROKER_CONFIG, timeout_s=timeout_s)
     check_allowed(answer, address)
@@ -185,22 +184,22 @@ def settings(address: str, *, timeout_s: float = 3.0) -> dict[str, str] | None:
 
 
 def read_settings(body: bytes | memoryview) -> dict[str, str]:
-    """Returns the texts in the answer to GET_BROKER_CONFIG."""
+    """Parse the body of a GET_BROKER_CONFIG response."""
     return dict(line.partition("=")[::2] for line in bytes(body).decode().splitlines())
 
 
 def check_allowed(answer: Command | None, address: str) -> None:
-    """Raises if a server has refused to tell.
+    """Raise if a response is NO_PERMISSION.
 
     Raises:
-        NotPermittedError: The user lacks a right; the text names it.
+        NotPermittedError: The user lacks a permission. The message names it.
     """
     if answer is not None and answer.code == ResponseCode.NO_PERMISSION:
         raise response_error(answer, address)
 
 
 def reason(error: DLedgerError) -> str:
-    """Returns why a server did not let us look, for people."""
+    """Return a readable reason for an authentication or authorization error."""
     return error.remark if isinstance(error, NotPermittedError) else str(error)
 
 

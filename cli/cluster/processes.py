@@ -1,8 +1,8 @@
-"""What the system knows of processes: their command lines and the folders they run in.
+"""Discovery of server processes by command line and working directory.
 
-A server of `dledger up` runs in its own folder of the data directory. That finds it even if its pid
-file was never written, the directory was moved, or all of it was deleted. Only Linux tells
-(`/proc`); elsewhere the pid files have to do.
+A server of `dledger up` runs in its own subdirectory of the data directory. That identifies it even
+if its pid file was never written or the directory was moved or deleted. This needs Linux's `/proc`;
+other systems rely on pid files.
 """
 
 from __future__ import annotations
@@ -13,19 +13,18 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-SERVERS = frozenset({"broker", "nameserver"})  # the modules that they run
+SERVERS = frozenset({"broker", "nameserver"})  # the modules run with `python -m`
 _DELETED = " (deleted)"
 
 
 @dataclass(frozen=True, kw_only=True)
 class ServerProcess:
-    """A server that runs.
+    """A running server.
 
     Attributes:
-        pid: Its process id.
-        module: What it runs.
-        folder: Where.
-        is_orphaned: That folder was deleted, whatever lies there now.
+        module: `broker` or `nameserver`.
+        folder: The working directory.
+        is_orphaned: Whether the working directory was deleted, even if it was created again.
     """
 
     pid: int
@@ -35,7 +34,7 @@ class ServerProcess:
 
 
 def servers_in(directory: Path) -> Iterator[ServerProcess]:
-    """Yields the servers that run in the folders of a data directory."""
+    """Yield the servers running in the subdirectories of a data directory."""
     for entry in Path("/proc").glob("[0-9]*"):
         folder, is_orphaned = _working_folder(int(entry.name))
         if folder is None or folder.parent != directory:
@@ -47,12 +46,12 @@ def servers_in(directory: Path) -> Iterator[ServerProcess]:
 
 
 def runs_in(pid: int, folder: Path) -> bool:
-    """Returns whether a process runs in a folder, also in one that was deleted."""
+    """Return whether `folder` is a process's working directory, even if it was deleted."""
     return _working_folder(pid)[0] == folder
 
 
 def command_line(pid: int) -> list[str]:
-    """Returns a process's arguments; none if it has ended (as a zombie has) or is unreadable."""
+    """Return a process's arguments, or [] if it has exited, is a zombie or is unreadable."""
     try:
         raw = Path(f"/proc/{pid}/cmdline").read_bytes()
         return [os.fsdecode(part) for part in raw.split(b"\0") if part]
@@ -66,9 +65,9 @@ def command_line(pid: int) -> list[str]:
 
 
 def _working_folder(pid: int) -> tuple[Path | None, bool]:
-    """Returns where a process runs, if that is known, and whether that folder was deleted.
+    """Return a process's working directory, or None, and whether it was deleted.
 
-    In a container a folder may have the same name as one of ours, and is another one.
+    A process in a container may have the same path for a different directory, which yields None.
     """
     link = f"/proc/{pid}/cwd"
     try:

@@ -1,4 +1,4 @@
-"""Whether a replica can be counted on, so that the next one may be restarted; as `/ready` says."""
+"""The readiness check for rolling restarts, equivalent to a broker's `/ready` endpoint."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ _POLL_S: Final = 0.2
 
 
 def wait_ready(
-    replicas: Sequence[ReplicaQuestion], timeout_s: float, say: Callable[[str], None]
+    replicas: Sequence[ReplicaQuestion], timeout_s: float, report: Callable[[str], None]
 ) -> None:
-    """Waits until replicas vote and have applied what their leaders had committed when asked.
+    """Wait until each replica is a voter and has applied its leader's commit index.
+
+    The commit index is sampled once per replica, when its leader first responds.
 
     Args:
-        replicas: Whom to wait for.
-        timeout_s: For all of them together.
-        say: Gets a line whenever there is another reason to wait.
+        replicas: The replicas to wait for.
+        timeout_s: The maximum total wait.
+        report: Called whenever the reason for waiting changes.
 
     Raises:
-        CommandError: One was not ready in time; the text says why.
+        CommandError: A replica was not ready in time. The message gives the reason.
     """
     deadline = time.monotonic() + timeout_s
     for replica in replicas:
@@ -40,23 +42,23 @@ def wait_ready(
                 raise CommandError(f"{replica.id} is not ready: {reason}")
             if reason != told:
                 told = reason
-                say(f"{replica.id}: {reason}")
+                report(f"{replica.id}: {reason}")
             time.sleep(_POLL_S)
 
 
 def _committed(table: dict[str, str]) -> int | None:
-    """Returns what the leader of a replica has committed; None if nobody says."""
+    """Return the commit index of a replica's serving leader, or None if it is unknown."""
     leader = probe.broker_runtime(table["raftLeaderAddress"]) if table.get("raftLeader") else None
     return int(leader["commitIndex"]) if leader and leader.get("raftServing") == "true" else None
 
 
 def _reason(table: dict[str, str], wanted: int | None) -> str:
-    """Returns why a replica cannot be counted on yet, "" if it can."""
+    """Return why a replica is not ready, or "" if it is."""
     if not table:
         return "does not answer yet"
     if table.get("raftMember") != "voter":
         return "does not vote yet: it is catching up"
     if wanted is None or not table.get("raftLeader"):
-        return "its group has no leader"
+        return "its broker group has no leader"
     behind = wanted - int(table.get("appliedIndex", 0))
     return f"{behind} entries behind" if behind > 0 else ""

@@ -1,10 +1,10 @@
-"""What each host of a cluster needs to trust the others, and nobody else: `cluster init --secure`.
+"""The certificates and credentials that `dledger cluster init --secure` creates.
 
-Beside the plan there is a folder then:
+They are written to a directory next to the plan:
 
-    dledger-hosts/ca.key          signs for everybody: keep it where no server runs
-    dledger-hosts/cluster.toml    the cluster's own user, who may do everything
-    dledger-hosts/<host>/         belongs into /etc/dledger of that host, as it is
+    dledger-hosts/ca.key          the CA's private key: keep it off the servers
+    dledger-hosts/cluster.toml    the credentials of the cluster's internal superuser
+    dledger-hosts/<host>/         to be copied to /etc/dledger on that host
         dledger.toml, cluster.toml, ca.pem, host.pem, metrics.token
 """
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 HOST_FOLDERS = Path("dledger-hosts")
 CERTIFICATE = "host.pem"
 CREDENTIALS = "cluster.toml"
-METRICS_TOKEN = "metrics.token"  # noqa: S105 - a file's name
+METRICS_TOKEN = "metrics.token"  # noqa: S105 - a file name
 
 
 def secure_settings() -> dict[str, Any]:
-    """Returns the keys of `broker.toml` by which servers use these files."""
+    """Return the `broker.toml` settings that refer to these files."""
     folder = PLAN_PLACES[-1].parent
     return {
         "tls": {
@@ -45,7 +45,7 @@ def secure_settings() -> dict[str, Any]:
 
 
 def secret_files(plan: ClusterPlan) -> list[Path]:
-    """Returns the files of this host that only its servers may read."""
+    """Return the files on this host that only the servers may read."""
     tables = {"tls": ("certificate", "key"), "access": ("credentials",)}
     found = [plan.broker.get(table, {}).get(key) for table, keys in tables.items() for key in keys]
     return [Path(each) for each in (*found, plan.broker.get("metrics_token_file")) if each]
@@ -54,10 +54,10 @@ def secret_files(plan: ClusterPlan) -> list[Path]:
 def write_host_folders(
     folder: Path, hosts: Sequence[str], plan: str, *, is_quiet: bool = False
 ) -> None:
-    """Writes a folder for each host: certificates of one authority, the cluster's user, a token.
+    """Write a directory per host with the plan, certificates, credentials and metrics token.
 
-    All are kept if they are there already: hosts can be added later. If it is to be quiet, standard
-    output is left to the command.
+    An existing CA, credentials file and token are reused, so hosts can be added later. With
+    `is_quiet`, progress goes to standard error instead of standard output.
     """
     with redirect_stdout(sys.stderr) if is_quiet else nullcontext():
         create(hosts=list(hosts), directory=folder)

@@ -1,4 +1,4 @@
-"""What the processes of a cluster say about themselves, as records."""
+"""Collection of the status of a cluster's nameservers and replicas."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _PROBES_MAX = 16
 
 @dataclass(frozen=True, kw_only=True)
 class NameserverStatus:
-    """`alive`: it answers."""
+    """The status of a nameserver. It is `alive` if it responds."""
 
     address: str
     alive: bool
@@ -26,18 +26,18 @@ class NameserverStatus:
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaStatus:
-    """One replica. What only itself can tell is `None` when it does not answer.
+    """The status of a replica. Self-reported fields are None if it does not respond.
 
     Attributes:
-        alive: Its process runs or it answers.
+        alive: Whether its process is running or it responds.
         role: `leader`, `follower` or `candidate`.
         member: `voter`, or `learner` while it catches up.
-        incarnation: Which life of the replica this is; it grows when it is rebuilt.
-        serving: It leads and has applied the first entry of its term: it takes writes.
-        members: The addresses of its group by id, as far as it knows.
-        grpc_address: Where gRPC clients are told to find it; None: nowhere, or it is not known.
-        certificate_days: For how long its certificates hold; None if it has none, or is not known.
-        refusal: Why it did not let us look, if it answered that.
+        incarnation: A number that increases when the replica is rebuilt.
+        serving: Whether it is the leader and accepts writes, having applied its term's first entry.
+        members: The addresses of its broker group's members by ID, as it knows them.
+        grpc_address: The address advertised to gRPC clients, if any.
+        certificate_days: The days until its certificates expire, if it has any.
+        refusal: The reason, if it denied access.
     """
 
     id: str
@@ -61,13 +61,13 @@ class ReplicaStatus:
 
     @property
     def answers(self) -> bool:
-        """Whether it told us its role."""
+        """Whether the replica reported its role."""
         return self.role is not None
 
 
 @dataclass(frozen=True, kw_only=True)
 class GroupStatus:
-    """A broker group; `leader` is the id of the serving replica of the highest term, if any."""
+    """The status of a broker group. `leader` is the serving replica with the highest term."""
 
     name: str
     term: int | None
@@ -75,24 +75,24 @@ class GroupStatus:
     replicas: tuple[ReplicaStatus, ...]
 
     def replica(self, replica_id: str) -> ReplicaStatus:
-        """Returns the status of one replica."""
+        """Return the status of one replica."""
         return next(replica for replica in self.replicas if replica.id == replica_id)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterStatus:
-    """Everything."""
+    """The status of all nameservers and broker groups."""
 
     nameservers: tuple[NameserverStatus, ...]
     groups: tuple[GroupStatus, ...]
 
     @property
     def is_serving(self) -> bool:
-        """Whether every group has a serving leader."""
+        """Whether every broker group has a serving leader."""
         return bool(self.groups) and all(group.leader for group in self.groups)
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the documented form of `dledger status --json`."""
+        """Return the documented output of `dledger status --json`."""
         content = asdict(self)
         for group in content["groups"]:
             for replica in group["replicas"]:
@@ -104,7 +104,7 @@ class ClusterStatus:
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaQuestion:
-    """A replica to ask, with what is known without asking."""
+    """A replica to query, with the fields known in advance."""
 
     group: str
     id: str
@@ -116,11 +116,11 @@ class ReplicaQuestion:
 def questions(
     layout: Layout, pid: Callable[[str], int | None] = lambda _name: None
 ) -> list[ReplicaQuestion]:
-    """Returns whom to ask for the state of a cluster.
+    """Return the replicas of a layout as query targets.
 
     Args:
-        layout: Who lives where.
-        pid: Returns the process of a replica, if it is known to run here.
+        layout: The cluster's layout.
+        pid: Returns the pid of a replica that is known to run on this machine.
     """
     return [
         ReplicaQuestion(
@@ -137,10 +137,10 @@ def questions(
 def ask_cluster(
     nameservers: Sequence[str], replicas: Sequence[ReplicaQuestion], *, timeout_s: float = 1.0
 ) -> ClusterStatus:
-    """Asks all processes at the same time.
+    """Query all nameservers and replicas concurrently.
 
     Raises:
-        CommandError: Replicas answer, and none of them lets us look.
+        CommandError: Every responding replica denied access.
     """
     with ThreadPoolExecutor(max_workers=_PROBES_MAX) as pool:
         servers = [pool.submit(_is_alive, address, timeout_s) for address in nameservers]
@@ -166,7 +166,7 @@ def _is_alive(nameserver: str, timeout_s: float) -> bool:
 
 
 def ask_replica(question: ReplicaQuestion, timeout_s: float) -> ReplicaStatus:
-    """Asks one replica."""
+    """Query the status of one replica."""
     table, refusal = probe.look_at(question.address, timeout_s=timeout_s)
     if table is None:
         return ReplicaStatus(
@@ -201,7 +201,7 @@ def ask_replica(question: ReplicaQuestion, timeout_s: float) -> ReplicaStatus:
 
 
 def is_routed(status: ClusterStatus, *, timeout_s: float) -> bool:
-    """Returns whether every nameserver sends clients to the leaders: before, a send would fail."""
+    """Return whether every nameserver routes clients to the leaders, as sends require."""
     leaders = {
         group.name: group.replica(group.leader).address
         for group in status.groups
@@ -215,7 +215,7 @@ def is_routed(status: ClusterStatus, *, timeout_s: float) -> bool:
 
 
 def what_lacks(status: ClusterStatus) -> str:
-    """Returns why clients could not use a cluster yet."""
+    """Return why a cluster is not ready for clients."""
     silent = [n.address for n in status.nameservers if not n.alive]
     if silent:
         return f"nameserver {silent[0]} does not answer"
@@ -227,14 +227,14 @@ def what_lacks(status: ClusterStatus) -> str:
 
 
 def check_majorities(layout: Layout, failures: Mapping[str, str]) -> None:
-    """Refuses a cluster that cannot serve any more, since too many of its processes have ended.
+    """Check that all nameservers and a majority of each broker group are still running.
 
     Args:
-        layout: Who belongs to it.
-        failures: Who has ended, and how.
+        layout: The cluster's layout.
+        failures: A description of each exited process, by name.
 
     Raises:
-        StartError: One of them is quoted.
+        StartError: Too many processes exited. The message is one of the descriptions.
     """
     for place in layout.nameservers:
         if place.id in failures:
@@ -246,10 +246,10 @@ def check_majorities(layout: Layout, failures: Mapping[str, str]) -> None:
 
 
 def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[ReplicaQuestion]:
-    """Returns the replicas that the first answering nameserver knows.
+    """Return the replicas registered with the first responding nameserver.
 
     Raises:
-        NotAdmittedError, NotPermittedError: None tells, and one does not want to.
+        NotAdmittedError, NotPermittedError: No nameserver returned a list and one denied access.
     """
     refusal: DLedgerError | None = None
     for address in nameservers:
@@ -270,7 +270,7 @@ def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[Repl
 
 
 def with_remembered(status: ClusterStatus) -> ClusterStatus:
-    """Adds the broker groups of which no replica is registered any more, without replicas."""
+    """Add the known broker groups that have no registered replica, as empty entries."""
     known = {group.name for group in status.groups}
     answering = next((server.address for server in status.nameservers if server.alive), None)
     remembered = probe.remembered_groups(answering) if answering is not None else set()
@@ -279,11 +279,10 @@ def with_remembered(status: ClusterStatus) -> ClusterStatus:
 
 
 def with_members(status: ClusterStatus, *, timeout_s: float = 1.0) -> ClusterStatus:
-    """Shows who belongs to a group, as its leader says: also those that are registered nowhere.
+    """Reconcile each broker group's replicas with the membership that its leader reports.
 
-    One that is down, say. What does not answer and does not belong to it (any more) is left out.
-
-    A replica that does not answer gets the name that its group gives it.
+    Unregistered members, such as replicas that are down, are added. Unresponsive non-members are
+    dropped. An unresponsive member gets its ID from the membership.
     """
     with ThreadPoolExecutor(max_workers=_PROBES_MAX) as pool:
         groups = pool.map(lambda group: _with_members(group, timeout_s), status.groups)
@@ -291,7 +290,7 @@ def with_members(status: ClusterStatus, *, timeout_s: float = 1.0) -> ClusterSta
 
 
 def _with_members(group: GroupStatus, timeout_s: float) -> GroupStatus:
-    """Adds what the leader knows, or whoever knows most if there is none."""
+    """Apply the membership of the leader, or else of the most up-to-date replica."""
     answering = [replica for replica in group.replicas if replica.answers]
     if not answering:
         return group
@@ -302,7 +301,7 @@ def _with_members(group: GroupStatus, timeout_s: float) -> GroupStatus:
         for replica in group.replicas
     ]
     if informed.serving:
-        # A plan may still name who was removed, or where one lived before it moved.
+        # A plan may still list a removed replica or a replica's previous address.
         places = set(informed.members.values())
         replicas = [r for r in replicas if r.answers or r.refusal or r.address in places]
     known = {replica.id for replica in replicas}
@@ -327,7 +326,7 @@ def _groups(answers: Iterable[tuple[str, ReplicaStatus]]) -> tuple[GroupStatus, 
 
 
 def group_status(name: str, replicas: Sequence[ReplicaStatus]) -> GroupStatus:
-    """Returns a group's status: of several that believe to lead, the one of the highest term."""
+    """Return a broker group's status. If several replicas claim to lead, the highest term wins."""
     serving = [replica for replica in replicas if replica.serving]
     leader = max(serving, key=_term, default=None)
     return GroupStatus(

@@ -1,8 +1,7 @@
-"""Starts, recognises, signals and stops the processes of a local cluster.
+"""Starting, identifying, signalling and stopping server processes.
 
-A process is known by the pid in its file *and* by its command line or the folder it runs in: a pid
-alone may by now belong to somebody else, and we never signal a process that we cannot prove to be
-ours.
+A process is identified by its pid file *and* by its command line or working directory. The pid
+alone may have been reused, and an unrelated process must never be signalled.
 """
 
 from __future__ import annotations
@@ -36,17 +35,17 @@ _POLL_S = 0.01
 
 @dataclass(frozen=True, kw_only=True)
 class ProcessPlan:
-    """How one process is started and recognised.
+    """The specification for launching and identifying one process.
 
     Attributes:
-        name: For people: a replica id or `nameserver-0`.
-        module: Package that is run with `python -P -m`.
-        arguments: Its arguments; `marker` is one of them.
-        marker: Absolute path that only this process has on its command line.
-        directory: Holds its `pid` file and its log.
-        prefix: Stands before the command, e.g. to run it in a namespace; must replace itself by
-            the command (exec), so that the pid stays.
-        fixed: Variables that it does not get: what they would change has been decided.
+        name: The display name: a replica ID or `nameserver-0`.
+        module: The package to run with `python -P -m`.
+        arguments: The module's arguments, which include `marker`.
+        marker: An absolute path that appears on this process's command line only.
+        directory: The directory of its pid file and log.
+        prefix: A wrapper command, for example to enter a namespace. It must exec the server so
+            that the pid stays the same.
+        fixed: Environment variables to withhold because they would override explicit settings.
     """
 
     name: str
@@ -64,20 +63,20 @@ class ProcessPlan:
 
     @property
     def log_path(self) -> Path:
-        """Where standard output and error go."""
+        """The file that receives standard output and standard error."""
         return self.directory / f"{self.module.rpartition('.')[2]}.log"
 
 
 def nameserver_process(
     home: Path, listen: str, options: Sequence[str] = (), *, prefix: tuple[str, ...] = ()
 ) -> ProcessPlan:
-    """Returns how a nameserver is started.
+    """Return the launch specification of a nameserver.
 
     Args:
-        home: Its folder, which has its name.
-        listen: Where it listens, `host:port`.
-        options: Further ones.
-        prefix: As that of a `ProcessPlan`.
+        home: The nameserver's directory, which is named after it.
+        listen: The `host:port` to bind.
+        options: Additional command-line options.
+        prefix: See `ProcessPlan`.
     """
     return ProcessPlan(
         name=home.name,
@@ -92,12 +91,12 @@ def nameserver_process(
 def broker_process(
     home: Path, source: Sequence[str], *, fixed: frozenset[str] = frozenset()
 ) -> ProcessPlan:
-    """Returns how a broker is started.
+    """Return the launch specification of a broker.
 
     Args:
-        home: Its folder, which has its name.
-        source: Options that say where its settings are; the last word is a path that only it has.
-        fixed: As that of a `ProcessPlan`.
+        home: The replica's directory, which is named after it.
+        source: Options that locate its settings. The last one must be a path unique to it.
+        fixed: See `ProcessPlan`.
     """
     return ProcessPlan(
         name=home.name,
@@ -110,7 +109,7 @@ def broker_process(
 
 
 def stray_plan(found: ServerProcess) -> ProcessPlan:
-    """Returns how a server is recognised that nobody has planned."""
+    """Return a specification that identifies a running server missing from the layout."""
     return ProcessPlan(
         name=found.folder.name,
         module=found.module,
@@ -121,21 +120,22 @@ def stray_plan(found: ServerProcess) -> ProcessPlan:
 
 
 class Supervisor:
-    """Starts processes and looks after those it started. One thread at a time."""
+    """A launcher and monitor of server processes. Not thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._children: dict[int, subprocess.Popen[bytes]] = {}
-        self._adopted: dict[Path, int] = {}  # by folder, without a pid file
+        self._adopted: dict[Path, int] = {}  # pids found without a pid file
 
     def start(self, plan: ProcessPlan) -> int:
-        """Starts a process in a session of its own; returns its pid.
+        """Start a process in a new session and return its pid.
 
-        A session of its own keeps Ctrl-C on the terminal from reaching it: the foreground command
-        stops its processes in order instead.
+        The new session shields it from Ctrl-C, so the foreground command can stop the processes in
+        order.
 
         Raises:
-            CommandError: Its files cannot be written or it cannot be started. It does not run.
+            CommandError: The process could not be started or its files could not be written. It
+                is not running.
         """
         command = [*plan.prefix, sys.executable, "-P", "-m", plan.module, *plan.arguments]
         environment = server_environment(plan.log_path)
@@ -161,7 +161,7 @@ class Supervisor:
             self._wait_command_line(plan, child)
             write_file(plan.pid_path, b"%d\n" % child.pid)
         except BaseException as error:
-            if child is not None:  # nobody could find it
+            if child is not None:  # without a pid file it could not be found later
                 child.kill()
                 child.wait()
             if not isinstance(error, OSError):
@@ -171,19 +171,19 @@ class Supervisor:
         return child.pid
 
     def adopt(self, plan: ProcessPlan, pid: int) -> None:
-        """Takes a process that runs as planned, but of which no pid file tells."""
+        """Track a running process that has no pid file."""
         self._adopted[plan.directory] = pid
         with contextlib.suppress(OSError):
             write_file(plan.pid_path, b"%d\n" % pid)
 
     def has_started(self, plan: ProcessPlan) -> bool:
-        """Returns whether the process that runs was started here."""
+        """Return whether this supervisor started the running process."""
         return self.running_pid(plan) in self._children
 
     def _wait_command_line(self, plan: ProcessPlan, child: subprocess.Popen[bytes]) -> None:
-        """Waits until others can recognise a new process.
+        """Wait until a new process can be identified by its command line.
 
-        Its command line is empty for a moment after the start, while the kernel sets it up.
+        The command line is briefly empty while the kernel sets the process up.
         """
         deadline = self._clock.monotonic() + 1.0
         while not is_ours(plan, command_line(child.pid)):
@@ -192,34 +192,34 @@ class Supervisor:
             time.sleep(0.001)
 
     def running_pid(self, plan: ProcessPlan) -> int | None:
-        """Returns the pid of a process that runs and is provably the planned one."""
+        """Return the pid of the planned process, or None if it is not verifiably running."""
         for pid in (read_pid(plan), self._adopted.get(plan.directory)):
             if pid is not None and self.is_running(plan, pid):
                 return pid
         return None
 
     def is_running(self, plan: ProcessPlan, pid: int) -> bool:
-        """Returns whether this pid is the planned process and has not ended."""
+        """Return whether `pid` is the planned process and is still running."""
         child = self._children.get(pid)
         if child is not None:
-            # Nobody else can have its pid before we have waited for it.
+            # A child's pid cannot be reused until it is reaped.
             return child.poll() is None
         arguments = command_line(pid)
-        # It runs in its folder, under another name if the folder was moved meanwhile.
+        # If the directory was moved, the marker is stale but the working directory matches.
         return is_ours(plan, arguments) or (
             plan.module in arguments and runs_in(pid, plan.directory)
         )
 
     def missing(self, plans: Iterable[ProcessPlan]) -> list[ProcessPlan]:
-        """Returns the processes that do not run."""
+        """Return the processes that are not running."""
         return [plan for plan in plans if self.running_pid(plan) is None]
 
     def failures(self, plans: Iterable[ProcessPlan]) -> dict[str, str]:
-        """Returns the processes that do not run, with how they ended and their last log lines."""
+        """Return the exit status and last log lines of each process that is not running."""
         return {plan.name: self.describe_end(plan) for plan in self.missing(plans)}
 
     def describe_end(self, plan: ProcessPlan) -> str:
-        """Returns how a process ended, as far as that is known, and the last lines of its log."""
+        """Return a process's exit status, if known, and the last lines of its log."""
         pid = read_pid(plan)
         code = self.exit_code(pid) if pid is not None else None
         how = "does not run"
@@ -231,16 +231,16 @@ class Supervisor:
         return f"{plan.name} {how}; its log is {plan.log_path}"
 
     def last_pid(self, plan: ProcessPlan) -> int | None:
-        """Returns the recorded pid, whether or not that process still runs."""
+        """Return the recorded pid, whether or not the process is still running."""
         return read_pid(plan)
 
     def exit_code(self, pid: int) -> int | None:
-        """Returns how a process started here ended (negative: by a signal), `None` if not."""
+        """Return a child's exit code (negative for a signal), or None if running or unknown."""
         child = self._children.get(pid)
         return child.poll() if child is not None else None
 
     def signal(self, plan: ProcessPlan, number: signal.Signals) -> int | None:
-        """Sends a signal to the planned process; returns its pid, `None` if it does not run."""
+        """Send a signal to a process. Return its pid, or None if it is not running."""
         pid = self.running_pid(plan)
         if pid is None:
             return None
@@ -253,7 +253,7 @@ class Supervisor:
         return pid
 
     def wait_gone(self, plan: ProcessPlan, pid: int, timeout_s: float) -> bool:
-        """Waits until a process has ended; returns whether it has."""
+        """Wait for a process to exit, and return whether it did in time."""
         deadline = self._clock.monotonic() + timeout_s
         while self.is_running(plan, pid):
             if self._clock.monotonic() >= deadline:
@@ -262,7 +262,7 @@ class Supervisor:
         return True
 
     def stop_servers(self, plans: Sequence[ProcessPlan], grace_s: float) -> list[StopResult]:
-        """Stops the brokers, then the nameservers, to which they say goodbye; as `stop_all`."""
+        """Stop the brokers first, so that they can unregister, and then the nameservers."""
         results: list[StopResult] = []
         for are_nameservers in (False, True):
             chosen = [plan for plan in plans if (plan.module == "nameserver") is are_nameservers]
@@ -270,17 +270,17 @@ class Supervisor:
         return results
 
     def stop_all(self, plans: Sequence[ProcessPlan], grace_s: float) -> list[StopResult]:
-        """Stops processes: SIGTERM to all, then SIGKILL to those that stay beyond the grace.
+        """Send SIGTERM to the processes, then SIGKILL to any that outlast the grace period.
 
         Returns:
-            One result for each process that ran.
+            One result for each process that was running.
         """
         asked: list[tuple[ProcessPlan, int]] = []
         for plan in plans:
             pid = self.signal(plan, signal.SIGTERM)
             if pid is not None:
                 asked.append((plan, pid))
-                # A stopped (SIGSTOP) process acts on SIGTERM only when it goes on.
+                # A process suspended by SIGSTOP handles SIGTERM only after it resumes.
                 self.signal(plan, signal.SIGCONT)
         deadline = self._clock.monotonic() + grace_s
         results: list[StopResult] = []
@@ -290,8 +290,8 @@ class Supervisor:
             if not clean:
                 self.signal(plan, signal.SIGKILL)
                 if not self.wait_gone(plan, pid, 5.0):
-                    raise CommandError(f"{plan.name} (pid {pid}) does not end even by SIGKILL")
-            if read_pid(plan) == pid:  # or another command has started it anew
+                    raise CommandError(f"{plan.name} (pid {pid}) is still running after SIGKILL")
+            if read_pid(plan) == pid:  # otherwise another command has restarted it
                 plan.pid_path.unlink(missing_ok=True)
             results.append(StopResult(name=plan.name, pid=pid, killed=not clean))
         return results
@@ -299,7 +299,7 @@ class Supervisor:
 
 @dataclass(frozen=True, kw_only=True)
 class StopResult:
-    """How a process was stopped; `killed` if SIGKILL was needed."""
+    """The result of stopping a process. `killed` is true if SIGKILL was needed."""
 
     name: str
     pid: int
@@ -307,7 +307,7 @@ class StopResult:
 
 
 def read_pid(plan: ProcessPlan) -> int | None:
-    """Returns the recorded process id, `None` if there is none that makes sense."""
+    """Return the pid in the pid file, or None if the file is missing or invalid."""
     try:
         text = plan.pid_path.read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError):
@@ -316,12 +316,12 @@ def read_pid(plan: ProcessPlan) -> int | None:
 
 
 def is_ours(plan: ProcessPlan, arguments: Sequence[str]) -> bool:
-    """Returns whether a command line is that of the planned process."""
+    """Return whether a command line belongs to the planned process."""
     return plan.module in arguments and plan.marker in arguments
 
 
 def log_tail(plan: ProcessPlan, lines_max: int = 3) -> str:
-    """Returns the last lines of a process's log, for an error message."""
+    """Return the last lines of a process's log, for an error message."""
     try:
         with plan.log_path.open("rb") as file:
             file.seek(0, os.SEEK_END)
@@ -334,10 +334,10 @@ def log_tail(plan: ProcessPlan, lines_max: int = 3) -> str:
 
 
 def server_environment(log: Path | None = None) -> dict[str, str]:
-    """The environment of a server process: it finds our packages whatever the folder it is in.
+    """Return a server's environment, in which dledger is importable from any directory.
 
     Args:
-        log: The file that its standard error goes to, for it to keep small.
+        log: The file that receives the server's standard error. The server rotates it.
     """
     environment = dict(os.environ)
     environment.pop(LOG_FILE_VARIABLE, None)

@@ -1,4 +1,4 @@
-"""systemd on this host: its units for our servers, and its tools."""
+"""Access to systemd and to the installed dledger units on this host."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ _START_TIMEOUT_S = 120.0
 
 
 def is_running() -> bool:
-    """Whether systemd runs this host."""
+    """Return whether this host runs systemd."""
     return _RUNS.is_dir()
 
 
 def unit_of(module: str, name: str) -> str | None:
-    """Returns the unit that runs a server of this host, None if there is none."""
+    """Return the enabled unit of a server on this host, or None."""
     unit = instance(module, name)
     wanted = UNIT_FOLDER / "multi-user.target.wants" / unit
     return unit if is_running() and wanted.is_symlink() else None
 
 
 def unit_user(module: str, folder: Path = UNIT_FOLDER) -> str | None:
-    """Returns whose processes the servers of a host are, as their units in a folder say."""
+    """Return the `User=` of the unit template in `folder`, or None."""
     template = folder / instance(module, "")
     try:
         lines = template.read_text(encoding="utf-8").splitlines()
@@ -38,19 +38,19 @@ def unit_user(module: str, folder: Path = UNIT_FOLDER) -> str | None:
 
 
 def systemctl(*arguments: str) -> None:
-    """Runs `systemctl`.
+    """Run `systemctl`.
 
     Raises:
-        CommandError: As `run_tool`.
+        CommandError: The command failed.
     """
     run_tool(["systemctl", *arguments])
 
 
 def run_tool(command: Sequence[str]) -> None:
-    """Runs a tool of the system.
+    """Run a system command.
 
     Raises:
-        CommandError: It failed, with what it said.
+        CommandError: The command failed. The message includes its output.
     """
     try:
         done = subprocess.run(

@@ -1,6 +1,6 @@
-"""systemd's units for the processes of a cluster's plan. Pure.
+"""Generation of the systemd units for a cluster plan.
 
-There is one template for each kind of server, and an instance for each process of a host:
+There is one template per kind of server and one instance per process, such as
 `dledger-broker@broker-a-0`.
 """
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 STATE_ROOT = Path("/var/lib")
-# Of the servers' own limits: a replica holds up to one file for each client, and its log.
+# LimitNOFILE. A replica needs a file descriptor per client, plus those of its log.
 FILES_MAX = 1_048_576
 
 _BROKER = """\
@@ -20,15 +20,15 @@ Description=dledger broker replica %i
 Wants=network-online.target
 After=network-online.target time-sync.target
 RequiresMountsFor={data}
-# A replica whose group needs it comes back however often it ended.
+# Never stop restarting: the broker group may need this replica.
 StartLimitIntervalSec=0
 
 [Service]
 Type=notify
 ExecStart={program} broker start --cluster {plan} --replica %i
-{common}# After a power cut the state is made anew from the log, which may take a while.
+{common}# After a power cut the state is rebuilt from the log, which may take a while.
 TimeoutStartSec=1h
-# It hands the leadership over, answers what is under way and closes its files.
+# Time to transfer leadership, finish in-flight requests and close files.
 TimeoutStopSec=60s
 
 [Install]
@@ -54,12 +54,12 @@ _COMMON = """\
 User={user}
 {state}Restart=on-failure
 RestartSec=1s
-# What another start does not mend: its configuration is wrong (2), its group left it out (3).
+# A restart cannot fix an invalid configuration (2) or removal from the broker group (3).
 RestartPreventExitStatus=2 3
-# The event loop gives the signs of life.
+# The event loop sends the watchdog notifications.
 WatchdogSec=30s
 LimitNOFILE={files}
-# It listens, connects, and writes its data: nothing else of the host is open to it.
+# Sandbox: the server may only listen, connect and write its data.
 UMask=0077
 {writable}NoNewPrivileges=yes
 CapabilityBoundingSet=
@@ -67,7 +67,7 @@ AmbientCapabilities=
 PrivateTmp=yes
 PrivateDevices=yes
 ProtectSystem=strict
-# The program may have been installed there.
+# dledger may be installed in a home directory.
 ProtectHome=read-only
 ProtectProc=invisible
 ProtectClock=yes
@@ -92,14 +92,14 @@ SystemCallErrorNumber=EPERM
 
 @dataclass(frozen=True, kw_only=True)
 class UnitSettings:
-    """What the units depend on.
+    """The parameters of the unit templates.
 
     Attributes:
-        program: The `dledger` command, with its whole path.
-        plan: Where the plan lies on this host.
+        program: The absolute path of the `dledger` command.
+        plan: The path of the cluster plan on this host.
         data: The plan's data directory.
-        folders: Those of single servers, if they lie elsewhere.
-        user: Whose processes they are.
+        folders: Data directories of individual servers outside `data`.
+        user: The user that runs the servers.
     """
 
     program: str
@@ -110,7 +110,7 @@ class UnitSettings:
 
 
 def unit_files(settings: UnitSettings) -> dict[str, str]:
-    """Returns the templates by file name."""
+    """Return the unit templates by file name."""
     state = ""
     if has_state_directory(settings.data):
         place = settings.data.relative_to(STATE_ROOT)
@@ -131,7 +131,7 @@ def unit_files(settings: UnitSettings) -> dict[str, str]:
 
 
 def _writable(settings: UnitSettings) -> str:
-    """Returns the line that lets servers write where systemd does not make their folders."""
+    """Return the `ReadWritePaths=` line for directories that systemd does not create."""
     own = [] if has_state_directory(settings.data) else [settings.data]
     places = [_present(path) for path in (*own, *settings.folders)]
     wanted = " ".join(f"-{path}" for path in dict.fromkeys(places))
@@ -139,16 +139,16 @@ def _writable(settings: UnitSettings) -> str:
 
 
 def _present(path: Path) -> Path:
-    """Returns a folder, or the one above it that is there: the server makes the rest."""
+    """Return the path or its nearest existing ancestor other than `/`."""
     found = next(each for each in (path, *path.parents) if each.is_dir())
     return path if found == found.parent else found
 
 
 def has_state_directory(data: Path) -> bool:
-    """Returns whether systemd makes a data directory, and gives it to the user."""
+    """Return whether systemd can create `data` for the service user as a `StateDirectory`."""
     return data.is_relative_to(STATE_ROOT) and data != STATE_ROOT
 
 
 def instance(module: str, name: str) -> str:
-    """Returns the unit of one process."""
+    """Return the unit name of one process."""
     return f"dledger-{module}@{name}.service"

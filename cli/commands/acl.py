@@ -1,7 +1,4 @@
-"""`dledger acl`: what users may do.
-
-What an audit log says is missing, and the rules that would allow it. Pure.
-"""
+"""`dledger acl`: management of permissions, and analysis of denials in audit logs."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ import typer
 from cli.commands.user import Name, change, find_user, read_users, say_rules, user_fields
 from cli.errors import UsageError
 from cli.options import DEFAULT_DATA, JsonOption, NameserverOption, find_plan, hosts_plan
-from cli.output import note, say, say_json, say_table
+from cli.output import print_line, print_notice, say_json, say_table
 from cli.roles import ROLES, rules_of
 from cli.runner import ask
 from cli.shell import command_line
@@ -28,7 +25,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.users import UserDescription
 
-# As `dledger.access.audit` writes them; the date is that of `logging`.
+# The line format of `dledger.access.audit`, preceded by the timestamp from `logging`.
 _LINE: Final = re.compile(
     r"(?P<at>\S+ \S+) \S+ (?:would be )?refused: user=(?P<user>.*?) from=(?P<source>\S*) "
     r"request=(?P<request>\S*) reason=(?P<why>.*?)(?: repeated=\d+)?$"
@@ -36,19 +33,19 @@ _LINE: Final = re.compile(
 _NEED: Final = re.compile(
     r"it needs (?:(?P<actions>[A-Za-z ]+) on|a right to) (?P<kind>[A-Za-z]+):(?P<name>.*)$"
 )
-_ANY: Final = (Action.PUB, Action.SUB, Action.GET)  # what nameservers mean by a right
+_ANY: Final = (Action.PUB, Action.SUB, Action.GET)  # any of these satisfies a nameserver
 
 
 @dataclass(frozen=True, kw_only=True)
 class Refusal:
-    """Something that a user was refused, or would be.
+    """A request that was denied, or would be denied, according to an audit log.
 
     Attributes:
-        user: His name; `(nobody)` for a client that names none.
-        source: From where, last.
-        why: The reason, if it is not a missing right.
-        need: That right.
-        last: When it happened last.
+        user: The user name, or `(nobody)` for an anonymous client.
+        source: The client's most recent address.
+        why: The logged reason.
+        need: The missing permission, or None if the reason is something else.
+        last: The time of the most recent occurrence.
     """
 
     user: str
@@ -59,14 +56,14 @@ class Refusal:
 
 
 def read_refusals(lines: Iterable[str]) -> list[Refusal]:
-    """Returns what lines of an audit log refuse, each once, the newest of its kind."""
+    """Parse audit log lines and return the most recent of each distinct denial."""
     found: dict[tuple[str, str], Refusal] = {}
     for line in lines:
         match = _LINE.match(line.rstrip("\n"))
         if match is None:
             continue
         need = _need(match["why"])
-        # Whom nobody knows can be told apart by his address alone.
+        # Unauthenticated clients can be distinguished only by their address.
         key = match["user"], match["why"] if need else f"{match['source']} {match['why']}"
         if key not in found or found[key].last <= match["at"]:
             found[key] = Refusal(
@@ -82,14 +79,14 @@ def read_refusals(lines: Iterable[str]) -> list[Refusal]:
 def still_missing(
     refusals: Iterable[Refusal], rules: Mapping[str, Iterable[Rule]]
 ) -> tuple[dict[str, dict[str, set[Action]]], list[Refusal]]:
-    """Returns what is missing still.
+    """Work out which denials still apply under the current rules.
 
     Args:
-        refusals: From audit logs.
-        rules: What users may do now; one who may do everything has a rule on `*`.
+        denials: Denials from audit logs.
+        rules: The current rules by user. A super user has a rule on `*`.
 
     Returns:
-        Actions by user and resource, few that do; and what no rule can mend.
+        A small set of actions to grant, by user and resource, and the denials that no rule fixes.
     """
     missing: dict[str, dict[str, set[Action]]] = {}
     others: list[Refusal] = []
@@ -99,7 +96,7 @@ def still_missing(
             others.append(refusal)
         elif not decide([*rules[refusal.user]], refusal.need, refusal.source):
             needs.append((refusal.user, refusal.need))
-    # Where one of several actions is enough, one that is needed anyway is taken.
+    # If any of several actions suffices, prefer an action that is required anyway.
     for user, need in sorted(needs, key=lambda pair: len(pair[1].actions)):
         actions = missing.setdefault(user, {}).setdefault(f"{need.kind}:{need.name}", set())
         if actions.isdisjoint(need.actions):
@@ -119,13 +116,13 @@ def _need(why: str) -> Need | None:
         return None
 
 
-app = typer.Typer(help="Manage what users may do.", no_args_is_help=True)
+app = typer.Typer(help="Manage users' permissions.", no_args_is_help=True)
 
 
 @app.command("list")
 def list_rules(
     user: Annotated[
-        str | None, typer.Option("--user", metavar="NAME", help="Only this user's rules.")
+        str | None, typer.Option("--user", metavar="NAME", help="Show only this user's rules.")
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
@@ -141,11 +138,11 @@ def list_rules(
 @app.command("roles")
 def roles(
     prefix: Annotated[
-        str, typer.Option("--prefix", help="Show the rules as they would be with this one.")
+        str, typer.Option("--prefix", help="Name prefix to show in the rules.")
     ] = "PREFIX",
     json_output: JsonOption = False,
 ) -> None:
-    """Show the roles that `acl grant --role` knows, and the rules that each stands for."""
+    """Show the roles for `acl grant --role` and the rules of each."""
     shown = {name: role.rules(prefix.removesuffix("*")) for name, role in ROLES.items()}
     if json_output:
         say_json(
@@ -169,8 +166,10 @@ Resource = Annotated[
     str | None,
     typer.Argument(
         metavar="RESOURCE",
-        help="Topic:NAME, Group:NAME, User:NAME, Cluster:* or *; with * at the end: all that "
-        "begin so.",
+        help=(
+            "Topic:NAME, Group:NAME (a consumer group), User:NAME, Cluster:* or *. A "
+            "trailing * matches all names with that prefix."
+        ),
     ),
 ]
 Actions = Annotated[
@@ -179,22 +178,30 @@ Actions = Annotated[
 ]
 Role = Annotated[
     str | None,
-    typer.Option("--role", help="Instead: all rights for a task. See `dledger acl roles`."),
+    typer.Option(
+        "--role", help=("Grant a role instead of a RESOURCE and ACTION. See `dledger acl roles`.")
+    ),
 ]
 Prefix = Annotated[
     str | None,
-    typer.Option("--prefix", help="The role applies to names that begin so; '*': all."),
+    typer.Option(
+        "--prefix", help=("With --role: prefix of the resource names, or '*' for all names.")
+    ),
 ]
 Add = Annotated[
     bool,
-    typer.Option("--add", help="Keep the user's rules on the same resource. Roles always do."),
+    typer.Option(
+        "--add", help=("Keep the user's existing rules on the resource. Implied by --role.")
+    ),
 ]
 Sources = Annotated[
     list[str] | None,
     typer.Option(
         "--from",
         metavar="ADDRESS",
-        help="Only from this address or network, such as 10.0.0.0/8. Repeatable.",
+        help=(
+            "Apply the rule only to this client address or network, such as 10.0.0.0/8. Repeatable."
+        ),
     ),
 ]
 
@@ -208,14 +215,16 @@ def grant(
     prefix: Prefix = None,
     add: Add = False,
     sources: Sources = None,
-    deny: Annotated[bool, typer.Option("--deny", help="Forbid it instead.")] = False,
+    deny: Annotated[
+        bool, typer.Option("--deny", help="Deny the actions instead of allowing them.")
+    ] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Give a user a right or a role.
+    """Grant a user a permission or a role.
 
-    Without --add this replaces the user's rules on the same RESOURCE: after Pub, then Sub, only Sub
-    is left. Rules on other resources stay.
+    Without --add this replaces the user's rules on the same RESOURCE: granting Pub and then Sub
+    leaves only Sub. Rules on other resources are kept.
     """
     if role is None:
         if resource is None or not actions or prefix is not None:
@@ -223,7 +232,7 @@ def grant(
         rules = [make_rule(resource, actions, sources or (), allow=not deny)]
     else:
         if resource is not None or deny:
-            raise UsageError("--role stands alone: without RESOURCE, ACTION and --deny")
+            raise UsageError("--role cannot be combined with RESOURCE, ACTION or --deny")
         rules = [
             make_rule(rule.resource, rule.actions, sources or ()) for rule in rules_of(role, prefix)
         ]
@@ -233,24 +242,27 @@ def grant(
     if json_output:
         say_json({"user": name, "rules": after, "replaced": [] if keeps else lost})
         return
-    note(f"{name} may now: {'; '.join(after)}")
+    print_notice(f"{name} may now: {'; '.join(after)}")
     if lost and not keeps:
-        note(f"this replaced: {'; '.join(lost)} (keep it with --add)")
+        print_notice(f"this replaced: {'; '.join(lost)} (keep it with --add)")
 
 
 @app.command("revoke")
 def revoke(
     name: Name,
     resource: Annotated[
-        str | None, typer.Argument(metavar="RESOURCE", help="As `acl list` shows it.")
+        str | None,
+        typer.Argument(metavar="RESOURCE", help=("The resource, as shown by `acl list`.")),
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="All rules of this user.")] = False,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Remove all of the user's rules.")
+    ] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
     """Remove a user's rules on a resource."""
     if (resource is None) != everything:
-        raise UsageError("name one RESOURCE, or say --all")
+        raise UsageError("name one RESOURCE, or give --all")
     change(nameserver, lambda users: users.revoke(name, resource))
     if json_output:
         say_json({"user": name, "revoked": resource or "*"})
@@ -263,17 +275,19 @@ def missing(
         typer.Argument(
             metavar="FILE",
             parser=expand_path,
-            help="Audit logs of servers (`audit.log` in their data directories); default: all "
-            "below the plan's data directory and ./dledger-data.",
+            help=(
+                "Audit logs (`audit.log` in a server's data directory). Default: all "
+                "logs under the cluster plan's data directory and ./dledger-data."
+            ),
         ),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Show which requests the audit logs refuse, and the commands that allow them.
+    """Show the denied requests in audit logs and the commands that would allow them.
 
-    For introducing users on a running cluster (`access.report_only`). Run it on every host, since
-    each has its own logs.
+    Use this to introduce users on a running cluster (`access.report_only`). Run it on every host,
+    since each has its own logs.
     """
     logs = files or _own_logs()
     lines = [line for file in logs for line in file.read_text(errors="replace").splitlines()]
@@ -293,27 +307,27 @@ def missing(
         return
     for user, resources in wanted.items():
         for resource, actions in sorted(resources.items()):
-            say(command_line("acl grant", user, resource, *sorted(actions), add=True))
+            print_line(command_line("acl grant", user, resource, *sorted(actions), add=True))
     if others:
         say_table(
             ["user", "from", "last", "why"],
             [[each.user, each.source, each.last, each.why] for each in others],
         )
     if not wanted and not others:
-        note("no request was refused")
+        print_notice("no request was refused")
 
 
-# --- inside ---------------------------------------------------------------------------------------
+# --- private ------------------------------------------------------------------------------------
 
 
 def _own_logs() -> list[Path]:
-    """Returns the audit logs of the servers on this host, with those that were rotated."""
+    """Return the audit logs of the servers on this host, including rotated logs."""
     folders, found = [DEFAULT_DATA], set[Path]()
     path = find_plan()
     if path is not None:
         plan = hosts_plan(path)
         folders.append(plan.data_directory)
-        for replica in plan.replicas():  # some may have a folder elsewhere
+        for replica in plan.replicas():  # a replica may have its own data directory
             found.update(plan.config(replica).data_directory.glob(f"{FILE_NAME}*"))
     for folder in folders:
         found.update(folder.glob(f"*/{FILE_NAME}*"))
@@ -326,7 +340,7 @@ def _own_logs() -> list[Path]:
 def _grant(
     nameserver: str | None, name: str, rules: Sequence[Rule], *, keeps: bool
 ) -> tuple[list[str], list[str]]:
-    """Gives a user rules; returns what he had on their resources, and what he has now."""
+    """Grant rules to a user. Return the user's rules on those resources before and after."""
     from dledger.client.admin.users import UserRule
 
     resources = {rule.resource for rule in rules}
@@ -349,7 +363,7 @@ def _grant(
 
         before = await held()
         await (users.add if keeps else users.grant)(name, given)
-        # Who may change a user, but not see him, hears at least what he gave.
+        # A caller who may update the user but not read it sees only the granted rules.
         return before, await held() or [str(rule) for rule in rules]
 
     return ask(nameserver, question, changes=True)

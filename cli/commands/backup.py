@@ -1,4 +1,4 @@
-"""`dledger backup` and `dledger restore`: a group's data elsewhere, and a new group from it."""
+"""`dledger backup` and `dledger restore`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cli.cluster.layout import ClusterSpec, plan
 from cli.cluster.local_files import load_layout, save_layout
 from cli.errors import CommandError, UsageError
 from cli.options import DEFAULT_DATA, JsonOption, hosts_plan, trusted, trusted_replica
-from cli.output import note, say, say_json
+from cli.output import print_line, print_notice, say_json
 from cli.shell import command_line
 from dledger.config import expand_path
 
@@ -28,18 +28,29 @@ _NOTE_S = 2.0
 DataPlace = Annotated[
     Path | None,
     typer.Option(
-        "--data", metavar="DIR", parser=expand_path, help=f"Of `dledger up`; {DEFAULT_DATA}."
+        "--data",
+        metavar="DIR",
+        parser=expand_path,
+        help=(f"Data directory of a cluster started with `dledger up`. Default: {DEFAULT_DATA}."),
     ),
 ]
 ConfigFile = Annotated[
     Path | None,
     typer.Option(
-        "--config", metavar="FILE", parser=expand_path, help="Or the broker.toml of one replica."
+        "--config",
+        metavar="FILE",
+        parser=expand_path,
+        help=("The broker.toml of a single replica, instead of --data."),
     ),
 ]
 PlanFile = Annotated[
     Path | None,
-    typer.Option("--cluster", metavar="FILE", parser=expand_path, help="Or the plan of a cluster."),
+    typer.Option(
+        "--cluster",
+        metavar="FILE",
+        parser=expand_path,
+        help=("Cluster plan file, instead of --data."),
+    ),
 ]
 
 
@@ -48,7 +59,9 @@ Survivor = Annotated[
     typer.Option(
         "--survivor",
         metavar="REPLICA",
-        help="Copy what this replica holds, if its group has lost its majority for good.",
+        help=(
+            "Back up this replica's data after its broker group has permanently lost its majority."
+        ),
     ),
 ]
 
@@ -61,15 +74,15 @@ def backup(
     survivor: Survivor = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Back up broker groups while they serve.
+    """Back up broker groups while they are running.
 
-    The backup has everything that was acknowledged before it began: messages, topics, offsets,
-    delayed messages, transactions and users. The next backup to the same FOLDER copies only new
-    and changed files. Run it on a machine that has replicas of each group.
+    The backup contains everything acknowledged before it began: messages, topics, offsets, delayed
+    messages, transactions and users. The next backup to the same FOLDER copies only new and changed
+    files. Run it on a machine that has a replica of each broker group.
 
-    If a group has lost more than half of its replicas for good, --survivor copies everything that
-    one remaining replica holds, so that you can restore a new group from it. It says what may be
-    missing.
+    If a broker group has permanently lost more than half of its replicas, --survivor copies all
+    data of one remaining replica, from which you can restore a new broker group. The command
+    reports which data may be missing.
     """
     if survivor is not None:
         _back_up_survivor(survivor, target, list(_configs(data, config, cluster, survivor)))
@@ -113,20 +126,25 @@ def backup(
                 .astimezone()
                 .isoformat(timespec="milliseconds")
             )
-            say(f"{name}: everything acknowledged before {at} is in {target / name}")
+            print_line(f"{name}: everything acknowledged before {at} is in {target / name}")
     if json_output:
         say_json(done)
 
 
 Replica = Annotated[
     str | None,
-    typer.Option("--replica", help="Which replica of the plan; default: all of this host."),
+    typer.Option(
+        "--replica",
+        help=("With --cluster: the replica to restore. Default: all replicas on this host."),
+    ),
 ]
 Until = Annotated[
     str | None,
     typer.Option(
         metavar="TIME",
-        help="Restore the state after the last message before this time, as 2026-01-31T12:00.",
+        help=(
+            "Restore the state after the last message before this time, such as 2026-01-31T12:00."
+        ),
     ),
 ]
 PortBase = Annotated[
@@ -141,15 +159,15 @@ def restore(
     cluster: PlanFile = None,
     replica: Replica = None,
     until: Until = None,
-    replicas: Annotated[int, typer.Option(help="With --data: replicas of each group.")] = 3,
+    replicas: Annotated[int, typer.Option(help="With --data: replicas per broker group.")] = 3,
     port_base: PortBase = None,
     json_output: JsonOption = False,
 ) -> None:
     """Create the data of a new cluster from a backup.
 
     Run it for every replica of the new cluster before its first start, with the same FOLDER and
-    --until. The new cluster may have other addresses. With --data it also creates the plan of a
-    cluster for `dledger up`.
+    --until. The new cluster may have different addresses. With --data it also sets up the directory
+    for `dledger up`.
     """
     from broker.backup.manifest import read_manifest
     from broker.backup.restore import restore_replica
@@ -162,8 +180,8 @@ def restore(
     if data is not None:
         if unfinished := [path for path in folders if path.name not in groups]:
             raise CommandError(
-                f"{unfinished[0]} is an unfinished backup: take it again, or move it away to "
-                "restore the other groups without it"
+                f"{unfinished[0]} is an unfinished backup: take it again, or move it "
+                "away to restore the other broker groups without it"
             )
         _plan_local(data, source, groups, replicas, port_base)
     done = []
@@ -175,15 +193,15 @@ def restore(
         restore_replica(source / settings.broker_name, settings, until_ms=until_ms)
         done.append({"replica": settings.replica_id, "directory": str(settings.data_directory)})
         if not json_output:
-            say(f"{settings.replica_id}: restored in {settings.data_directory}")
+            print_line(f"{settings.replica_id}: restored in {settings.data_directory}")
     if json_output:
         say_json(done)
     elif data is not None:
-        say(f"start it: {command_line('up', data=str(data))}")
+        print_line(f"start it: {command_line('up', data=str(data))}")
 
 
 def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
-    """Returns the runtime information of the group's replicas that respond, by replica id."""
+    """Return the runtime information of the broker group's responding replicas, by ID."""
     tables = {place.id: probe.broker_runtime(place.address) for place in settings.replicas}
     for table in list(tables.values()):  # the settings do not list replicas that were added later
         for name, address in probe.member_addresses(table or {}).items():
@@ -193,12 +211,12 @@ def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
 
 
 def _leaders(running: dict[str, dict[str, str]]) -> list[dict[str, str]]:
-    """Returns those that say that they lead: for a moment there may be two."""
+    """Return the replicas that claim to be the leader. Briefly there may be two."""
     return [table for table in running.values() if table.get("raftServing") == "true"]
 
 
 def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> None:
-    """Copies what one replica holds, and says how to go on."""
+    """Back up one surviving replica and print the next recovery steps."""
     from broker.backup.disaster_recovery import back_up_survivor, last_written_s
 
     settings = next((settings for settings in found if settings.replica_id == name), None)
@@ -211,27 +229,32 @@ def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> Non
         if time.monotonic() > deadline:
             text = f"{group} has a leader, {leaders[0]['replicaId']}: omit --survivor"
             raise CommandError(text)
-        time.sleep(0.5)  # one that has just lost the others may not know it yet
+        time.sleep(0.5)  # a leader that has just lost its majority may not have noticed yet
     manifest = back_up_survivor(settings, target / group, progress=_Progress(group))
     written = datetime.fromtimestamp(last_written_s(settings)).astimezone()
-    say(
+    print_line(
         f"{group}: everything that {name} holds is in {target / group}, up to entry "
         f"{manifest.last_index} of term {manifest.last_term}"
     )
-    say(
+    print_line(
         f"its log was last written at {written.isoformat(timespec='seconds')}: what the lost "
         "replicas acknowledged without it is missing"
     )
-    say(
+    print_line(
         "if other replicas are left, back them up too, and use the copy with the highest term, "
         "then the highest entry"
     )
-    say(f"then stop what is left of {group} for good, move its data away, and create a new group:")
-    say(f"    {command_line('restore', str(target), cluster='PLAN')}      on each host of the plan")
+    print_line(
+        f"then stop the rest of {group} permanently, move its data away, and create a new "
+        "broker group:"
+    )
+    print_line(
+        f"    {command_line('restore', str(target), cluster='PLAN')}      on each host of the plan"
+    )
 
 
 class _Progress:
-    """Tells now and then how far a copy is."""
+    """A callback that periodically prints the progress of a copy."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -240,13 +263,13 @@ class _Progress:
     def __call__(self, done: int, total: int) -> None:
         if time.monotonic() >= self._next_s:
             self._next_s = time.monotonic() + _NOTE_S
-            note(f"{self._name}: {done >> 20} of {total >> 20} MiB")
+            print_notice(f"{self._name}: {done >> 20} of {total >> 20} MiB")
 
 
 def _configs(
     data: Path | None, config: Path | None, cluster: Path | None, replica: str | None
 ) -> Iterator[BrokerConfig]:
-    """Yields the settings of the replicas that are meant."""
+    """Yield the settings of the replicas that the options select."""
     from broker.config import load_broker_config
 
     if sum(place is not None for place in (data, config, cluster)) > 1:
@@ -265,7 +288,7 @@ def _configs(
             here = own_hosts([place.host for place in places])
             places = [place for place in places if place.host in here]
         if not places:
-            raise UsageError(f"no replica of {cluster} lives on this host; name one with --replica")
+            raise UsageError(f"no replica of {cluster} is on this host; name one with --replica")
         yield from (planned.config(place) for place in places)
     else:
         home = data or DEFAULT_DATA
@@ -285,14 +308,16 @@ def _by_group(configs: Iterator[BrokerConfig]) -> dict[str, list[BrokerConfig]]:
 
 
 def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerConfig, int]:
-    """Returns the replica to read, and up to which entry the group has committed.
+    """Return the replica to back up and the broker group's commit index.
 
-    That is the one of an earlier backup, which can be continued, otherwise the leader.
+    Prefer the replica of the previous backup, so that the copy is incremental, then the leader.
     """
     running = _running(here[0])
     leaders = _leaders(running)
     if not leaders:
-        raise CommandError(f"{name} has no leader, so nobody knows what was acknowledged")
+        raise CommandError(
+            f"{name} has no leader, so its commit index is unknown; see `dledger status`"
+        )
     leader = max(leaders, key=lambda table: int(table.get("raftTerm", 0)))
     _check_leadership(name, leader, running)
     mine = [settings for settings in here if settings.replica_id in running]
@@ -306,7 +331,7 @@ def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerCo
 def _check_leadership(
     name: str, leader: dict[str, str], running: dict[str, dict[str, str]]
 ) -> None:
-    """Refuses a leader that may have been replaced: its commit index could be stale."""
+    """Reject a leader that may have been deposed, since its commit index could be stale."""
     voters = leader.get("raftVoters", "").split(";")
     term = int(leader.get("raftTerm", 0))
     confirming = [v for v in voters if v in running and int(running[v].get("raftTerm", 0)) <= term]
@@ -318,7 +343,7 @@ def _check_leadership(
 
 
 def _wait_replicated(settings: BrokerConfig, commit_index: int) -> None:
-    """Waits until a replica's log holds the group's committed entries."""
+    """Wait until a replica has durably stored and committed all entries up to `commit_index`."""
     deadline = time.monotonic() + SETTLE_S
     while True:
         table = probe.broker_runtime(settings.replica.address) or {}
@@ -331,16 +356,16 @@ def _wait_replicated(settings: BrokerConfig, commit_index: int) -> None:
 
 
 def _check_alone(settings: BrokerConfig) -> None:
-    """Refuses a group that clients would take for one that lives."""
+    """Reject a restore if a broker group with the same name or address is running."""
     name = settings.broker_name
     for nameserver in settings.nameservers:
         addresses = (probe.cluster_addresses(nameserver) or {}).get(name, {})
         alive = [address for address in addresses.values() if probe.broker_runtime(address)]
         if alive:
             raise CommandError(
-                f"a group {name} runs at {alive[0]} and is registered with the nameserver "
-                f"{nameserver}, which cannot tell the two apart: use other nameservers, or "
-                "stop that group for good"
+                f"a broker group {name} runs at {alive[0]} and is registered with the "
+                f"nameserver {nameserver}, which cannot tell the two apart: use other "
+                "nameservers, or stop that broker group permanently"
             )
     if probe.broker_runtime(settings.replica.address) is not None:
         raise CommandError(f"another process already serves at {settings.replica.address}")
@@ -349,8 +374,8 @@ def _check_alone(settings: BrokerConfig) -> None:
 def _check_held(source: Path, groups: Sequence[str], name: str) -> None:
     if name not in groups:
         raise UsageError(
-            f"{source} has no group {name}, only {', '.join(groups)}: if another machine has "
-            "backed it up, copy that group's folder into this one"
+            f"{source} has no broker group {name}, only {', '.join(groups)}: if it "
+            "was backed up on another machine, copy its folder into this one"
         )
 
 
@@ -364,7 +389,8 @@ def _plan_local(
         spec = ClusterSpec(groups=len(groups), replicas=replicas, port_base=port_base)
     layout = plan(spec)
     for group in layout.groups:
-        _check_held(source, groups, group.name)  # a plan that stays would be in the way
+        # before saving: a leftover layout would block a retry
+        _check_held(source, groups, group.name)
     save_layout(data, layout)
 
 
@@ -372,4 +398,6 @@ def _moment_ms(text: str) -> int:
     try:
         return int(datetime.fromisoformat(text.strip()).timestamp() * 1000)
     except (ValueError, OverflowError, OSError):
-        raise UsageError(f"--until must be a time as 2026-01-31T12:00, not {text[:40]!r}") from None
+        raise UsageError(
+            f"--until must be a time such as 2026-01-31T12:00, not {text[:40]!r}"
+        ) from None

@@ -1,4 +1,4 @@
-"""`dledger bench`: loads that measure a cluster as its clients see it."""
+"""`dledger bench`: throughput and latency as measured by a client."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ import typer
 
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
-from cli.output import note, say_json, say_table
+from cli.output import print_notice, say_json, say_table
 
 if TYPE_CHECKING:
     from dledger.bench import Figures, Load
 
 _CASES = {
-    "send": "many tasks, each awaiting one send after the other; batched automatically",
+    "send": "many tasks, each sending sequentially; batched automatically",
     "batch": "explicit batches",
-    "latency": "one send after the other",
+    "latency": "one send at a time",
     "paced": "sends at a steady rate",
     "end-to-end": "from a send at a steady rate to the handler of a push consumer",
-    "read": "one consumer reads what the topic holds, decoded, committing every 100 ms",
-    "raw": "the same without decoding or committing",
-    "fan-out": "several groups read at the end while messages are sent",
+    "read": "one consumer reads and decodes the topic's backlog, committing every 100 ms",
+    "raw": "one consumer reads the backlog without decoding or committing",
+    "fan-out": "several consumer groups tail the topic while messages are sent",
 }
 _SLOW = {"latency": 20, "paced": 10, "end-to-end": 10, "fan-out": 5}
 
@@ -43,27 +43,27 @@ Rate = Annotated[float, typer.Option(min=0.001, help="Messages per second in the
 def bench(
     cases: BenchCases = None,
     nameserver: NameserverOption = None,
-    topic: Annotated[str, typer.Option(help="Created if it does not exist.")] = "dledger_bench",
+    topic: Annotated[str, typer.Option(help="Topic to use; created if missing.")] = "dledger_bench",
     queues: Annotated[int, typer.Option(min=1, help="Queues of the topic, if it is created.")] = 4,
     messages: BenchMessages = 100_000,
-    size: Annotated[int, typer.Option(min=1, help="Bytes of a body.")] = 1024,
-    window: Annotated[int, typer.Option(min=1, help="Messages outstanding at a time.")] = 1000,
+    size: Annotated[int, typer.Option(min=1, help="Message body size in bytes.")] = 1024,
+    window: Annotated[int, typer.Option(min=1, help="Maximum messages in flight.")] = 1000,
     rate: Rate = 1000.0,
-    batch: Annotated[int, typer.Option(min=1, help="Messages in a batch.")] = 100,
+    batch: Annotated[int, typer.Option(min=1, help="Messages per batch.")] = 100,
     groups: Annotated[int, typer.Option(min=1, help="Consumer groups in the fan-out case.")] = 10,
     as_json: JsonOption = False,
 ) -> None:
-    """Measure a cluster: rates and latencies of sending and reading.
+    """Measure a cluster's throughput and latency for sending and consuming.
 
-    Messages stay in the topic: delete it afterwards with `dledger topic delete`. The client runs in
-    this process, so on a small machine it shares the processors with the brokers.
+    The messages stay in the topic: delete it afterwards with `dledger topic delete`. The client
+    runs in this process, so on a small machine it competes with the brokers for CPU.
     """
     from dledger.bench import Load
 
     chosen = cases or list(_CASES)
     unknown = [name for name in chosen if name not in _CASES]
     if unknown:
-        raise UsageError(f"no case {unknown[0]!r}; there are {', '.join(_CASES)}")
+        raise UsageError(f"unknown case {unknown[0]!r}; choose from {', '.join(_CASES)}")
     load = Load(
         nameserver=nameservers(nameserver),
         topic=topic,
@@ -91,10 +91,10 @@ def bench(
 
 
 def run_cases(cases: list[str], load: Load) -> list[Figures]:
-    """Runs cases one after the other and returns their figures.
+    """Run the cases in order and return their results.
 
     Raises:
-        DLedgerError: The cluster refuses or does not answer. What was sent stays.
+        DLedgerError: A request failed. Messages already sent stay in the topic.
     """
     from dledger import bench as loads
 
@@ -112,14 +112,14 @@ def run_cases(cases: list[str], load: Load) -> list[Figures]:
     async def one(case: str) -> Figures:
         await loads.prepare(load)
         fewer = max(1, load.messages // _SLOW.get(case, 1))
-        # The collector's walks over all that was imported, 20 ms each, are not the cluster's.
+        # Keep 20 ms garbage collections of the imported modules out of the latencies.
         gc.collect()
         gc.freeze()
         return await run[case](dataclasses.replace(load, messages=fewer))
 
     results = []
     for case in cases:
-        note(f"{case}: {_CASES[case]} ...")
+        print_notice(f"{case}: {_CASES[case]} ...")
         results.append(_runner()(one(case)))
     return results
 

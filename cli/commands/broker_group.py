@@ -1,4 +1,4 @@
-"""`dledger group add|forget|add-replica|remove-replica|transfer-leader`."""
+"""`dledger broker-group add|forget|add-replica|remove-replica|transfer-leader`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from cli.options import (
     nameserver_list,
     nameservers,
 )
-from cli.output import note, say, say_json
+from cli.output import print_line, print_notice, say_json
 from cli.runner import ask
 from dledger.config import expand_path
 from dledger.errors import DLedgerError
@@ -37,35 +37,42 @@ if TYPE_CHECKING:
 
 LEAVE_S, LEAVE_PAUSE_S = 10.0, 0.5
 
-app = typer.Typer(help="Change broker groups and their replicas.", no_args_is_help=True)
+app = typer.Typer(
+    help="Manage broker groups and their replicas. Alias: `dledger group`.", no_args_is_help=True
+)
 
-Group = Annotated[str, typer.Argument(metavar="GROUP", help="The broker group, e.g. broker-a.")]
+Group = Annotated[
+    str, typer.Argument(metavar="BROKER_GROUP", help="The broker group, e.g. broker-a.")
+]
 
 
 @app.callback()
 def _group() -> None:
-    """Change broker groups and their replicas."""
+    """Manage broker groups and their replicas."""
 
 
 @app.command("add")
 def add(
     replicas: Annotated[
-        int, typer.Option("--replicas", help="Replicas of the new group: 1, 3 or 5.")
+        int, typer.Option("--replicas", help="Replicas in the new broker group: 1, 3 or 5.")
     ] = 3,
     topics: Annotated[
         bool,
-        typer.Option("--topics/--no-topics", help="Extend all topics and consumer groups to it."),
+        typer.Option(
+            "--topics/--no-topics",
+            help=("Create all existing topics and consumer groups in the new broker group."),
+        ),
     ] = True,
     data: DataOption = DEFAULT_DATA,
     timeout: Annotated[
-        float, typer.Option("--timeout", help="Seconds to wait for its leader.")
+        float, typer.Option("--timeout", help="Seconds to wait for the new broker group's leader.")
     ] = START_TIMEOUT_S,
     json_output: JsonOption = False,
 ) -> None:
-    """Add a broker group to a running cluster of `dledger up`.
+    """Add a broker group to a running cluster started with `dledger up`.
 
-    Producers and consumers use it within 30 seconds. Keys of extended topics move to other queues,
-    unless they are order topics: see `dledger topic order`.
+    Producers and consumers start using it within 30 seconds. Shard keys of extended topics then map
+    to different queues, except in order topics: see `dledger topic order`.
     """
     cluster = LocalCluster(check_data(data))
     name = cluster.add_group(replicas)
@@ -76,16 +83,16 @@ def add(
     if json_output:
         say_json({"group": name, "topics": extended})
     else:
-        say(f"{name} serves; {len(extended)} topics extended to it")
+        print_line(f"{name} serves; {len(extended)} topics extended to it")
 
 
 @app.command("forget")
 def forget(
     group: Group, nameserver: NameserverOption = None, json_output: JsonOption = False
 ) -> None:
-    """Forget a broker group that was shut down for good.
+    """Forget a broker group that was shut down permanently.
 
-    Until then, commands that concern the whole cluster fail because they do not reach it.
+    Until it is forgotten, cluster-wide commands fail because they cannot reach it.
     """
 
     async def question(admin: PartialAdmin) -> None:
@@ -95,7 +102,7 @@ def forget(
     if json_output:
         say_json({"group": group, "forgotten": True})
     else:
-        say(f"{group} was forgotten")
+        print_line(f"{group} was forgotten")
 
 
 @app.command("transfer-leader")
@@ -104,7 +111,7 @@ def transfer_leader(
     replica: Annotated[
         str | None,
         typer.Argument(
-            metavar="[REPLICA]", help="The new leader; default: any replica that is ready."
+            metavar="[REPLICA]", help="The new leader. Default: any replica that is ready."
         ),
     ] = None,
     away_from: Annotated[
@@ -112,13 +119,16 @@ def transfer_leader(
         typer.Option(
             "--from",
             metavar="REPLICA",
-            help="Only if this replica leads; wait up to 10 s for another one to be ready.",
+            help=(
+                "Transfer only if this replica is the leader. Wait up to 10 s for a "
+                "successor to be ready."
+            ),
         ),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Hand the leadership of a broker group to another replica."""
+    """Transfer the leadership of a broker group to another replica."""
 
     async def question(admin: AsyncAdmin) -> str:
         return await admin.transfer_leader(group, replica)
@@ -130,19 +140,19 @@ def transfer_leader(
     if json_output:
         say_json({"group": group, "leader": leader or None})
     else:
-        say(f"{group}: led by {leader or 'another replica'}")
+        print_line(f"{group}: led by {leader or 'another replica'}")
 
 
 def _leave(
     group: str, replica: str, nameserver: str | None, transfer: Callable[[], str]
 ) -> str | None:
-    """Hands the leadership over if a replica has it, as soon as another one is ready.
+    """Transfer leadership away from `replica`, retrying until a successor is ready.
 
     Returns:
-        Who leads; None if it is not known yet.
+        The current leader, or None if it is not known yet.
 
     Raises:
-        DLedgerError: Nobody was ready in time.
+        DLedgerError: No successor was ready in time.
     """
     deadline = time.monotonic() + LEAVE_S
     while True:
@@ -168,14 +178,19 @@ def add_replica(
             "--config",
             metavar="FILE",
             parser=expand_path,
-            help="Of a replica on this machine that is not one of `dledger up`: its broker.toml, "
-            "in which \\[\\[replicas]] names it and the others.",
+            help=(
+                "The broker.toml of a new replica on this machine, outside `dledger up`. "
+                "Its \\[\\[replicas]] must list the new replica and the existing ones."
+            ),
         ),
     ] = None,
     cluster: PlanOption = None,
     replica: Annotated[
         str | None,
-        typer.Option("--replica", help="Of the plan; by default the only one of this host."),
+        typer.Option(
+            "--replica",
+            help=("The replica of the cluster plan to add. Default: the only one on this host."),
+        ),
     ] = None,
     data: DataOption = DEFAULT_DATA,
     nameserver: NameserverOption = None,
@@ -184,9 +199,9 @@ def add_replica(
 ) -> None:
     """Add a replica to a broker group.
 
-    In a cluster of `dledger up` it is planned and started too. On another host write it into the
-    plan first; it is prepared and started. With --config the directory that the file names is
-    prepared, and you start the process.
+    In a cluster started with `dledger up`, the replica is also configured and started. With a
+    cluster plan, add the replica to the plan first and run this on its host, where it is prepared
+    and started. With --config, only its data directory is prepared, and you start the process.
     """
     if config is not None:
         rejoin(config, nameserver, json_output=json_output, group=group)
@@ -195,15 +210,17 @@ def add_replica(
         from cli.cluster.plan_host import join_planned
 
         path, plan = load(cluster)
-        name = join_planned(path, plan, replica, group=group, timeout_s=timeout, say=note)
+        name = join_planned(
+            path, plan, replica, group=group, timeout_s=timeout, report=print_notice
+        )
     else:
         from cli.cluster.membership import LocalMembers
 
-        name = LocalMembers(LocalCluster(check_data(data)), note).add(group, timeout)
+        name = LocalMembers(LocalCluster(check_data(data)), print_notice).add(group, timeout)
     if json_output:
         say_json({"group": group, "replica": name})
     else:
-        say(f"{group}: {name} was added")
+        print_line(f"{group}: {name} was added")
 
 
 @app.command("remove-replica")
@@ -216,9 +233,10 @@ def remove_replica(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Remove a replica from a broker group for good.
+    """Remove a replica from a broker group permanently.
 
-    A leader hands over first. The replica's process ends by itself if `dledger up` does not run it.
+    A leader transfers its leadership first. The replica's process is stopped if `dledger up` runs
+    it, and otherwise exits by itself.
     """
     from cli.cluster.membership import GroupMembers, LocalMembers
     from dledger.client.sync.admin import Admin
@@ -227,11 +245,11 @@ def remove_replica(
         cluster = LocalCluster(data)
         if cluster.group_of(replica) != group:
             raise UsageError(f"{replica} is not a replica of {group}")
-        LocalMembers(cluster, note).remove(replica)
+        LocalMembers(cluster, print_notice).remove(replica)
     else:
         with Admin(nameserver=nameservers(nameserver)) as admin:
-            GroupMembers(admin, group, note).remove(replica)
+            GroupMembers(admin, group, print_notice).remove(replica)
     if json_output:
         say_json({"group": group, "removed": replica})
     else:
-        say(f"{group}: {replica} was removed")
+        print_line(f"{group}: {replica} was removed")

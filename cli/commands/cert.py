@@ -1,4 +1,4 @@
-"""`dledger cert`: certificates for a cluster, and what is in a file."""
+"""`dledger cert create|show`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import typer
 
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption
-from cli.output import note, say, say_json, say_table
+from cli.output import print_line, print_notice, say_json, say_table
 from dledger.config import expand_path
 from dledger.runtime.private_files import PRIVATE, PUBLIC, make_folder, write_whole
 
@@ -38,15 +38,17 @@ Hosts = Annotated[
 ]
 Clients = Annotated[
     list[str] | None,
-    typer.Option("--client", metavar="NAME", help="Also create one for this client. Repeatable."),
+    typer.Option(
+        "--client", metavar="NAME", help=("Also create a certificate for this client. Repeatable.")
+    ),
 ]
 Directory = Annotated[
     Path,
-    typer.Option("--dir", metavar="DIR", parser=expand_path, help="Where the files go."),
+    typer.Option("--dir", metavar="DIR", parser=expand_path, help="Output directory."),
 ]
 Days = Annotated[
     int,
-    typer.Option("--days", min=1, max=3650, help="For how many days the certificates are valid."),
+    typer.Option("--days", min=1, max=3650, help="Validity of the certificates in days."),
 ]
 
 
@@ -58,10 +60,10 @@ def create(
     days: Days = 825,
     json_output: JsonOption = False,
 ) -> None:
-    """Create certificates for servers and clients, and the authority that signs them.
+    """Create server and client certificates, and the CA that signs them.
 
-    If DIR already has an authority, it is used again. So the same command renews certificates;
-    running servers read the new files by themselves. Keep ca.key away from the servers.
+    An existing CA in DIR is reused, so the same command also renews certificates. Running servers
+    reload the new files automatically. Keep ca.key off the servers.
     """
     servers = [_names(text) for text in hosts or ()]
     if not servers and not clients:
@@ -79,15 +81,17 @@ def create(
         names[0]: make_certificate(authority, names[0], names, days=days) for names in servers
     }
     issued |= {name: make_certificate(authority, name, days=days) for name in clients or ()}
-    if is_new:  # only now: what cannot be made leaves nothing behind
+    if is_new:  # save the CA last, so that a failure leaves no files behind
         _keep_authority(directory, authority)
     written = [_write(directory / f"{name}.pem", each.pem) for name, each in issued.items()]
     if json_output:
         say_json({"ca": str(directory / AUTHORITY), "certificates": [str(p) for p in written]})
         return
     for path in written:
-        say(str(path))
-    note(f"broker.toml: [tls] certificate = one of these, ca = {str(directory / AUTHORITY)!r}")
+        print_line(str(path))
+    print_notice(
+        f"broker.toml: [tls] certificate = one of these, ca = {str(directory / AUTHORITY)!r}"
+    )
 
 
 @app.command("show")
@@ -97,9 +101,9 @@ def show(
     ],
     json_output: JsonOption = False,
 ) -> None:
-    """Show for which hosts and until when certificates are valid.
+    """Show the hosts and expiry dates of certificates.
 
-    Exit code 1 if one has expired.
+    Exit code 1 if a certificate has expired.
     """
     from dledger.tls.pem import read_certificates
 
@@ -133,7 +137,7 @@ def _names(text: str) -> list[str]:
 
 
 def _authority(directory: Path) -> tuple[Issued, bool]:
-    """Returns the authority in a directory, or a new one; and whether it is new."""
+    """Load the CA in a directory or create one. Also return whether it is new."""
     from dledger.tls.certificates import Issued, make_authority
 
     certificate, key = directory / AUTHORITY, directory / AUTHORITY_KEY
@@ -152,7 +156,7 @@ def _keep_authority(directory: Path, authority: Issued) -> None:
         raise CommandError(f"{error.filename}: {error.strerror}") from error
     key = _write(directory / AUTHORITY_KEY, authority.key)
     certificate = _write(directory / AUTHORITY, authority.certificate, mode=PUBLIC)
-    note(f"new authority: {certificate}; keep its key, {key}, away from servers")
+    print_notice(f"new CA: {certificate}; keep its key, {key}, away from servers")
 
 
 def _write(path: Path, content: bytes, mode: int = PRIVATE) -> Path:

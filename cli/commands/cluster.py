@@ -1,4 +1,4 @@
-"""`dledger cluster init|show|start|stop`: a cluster on several hosts, by one plan."""
+"""`dledger cluster init|show|start|stop`: a multi-host cluster described by a plan file."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from cli.options import (
     nameserver_list,
     trusted,
 )
-from cli.output import note, say, say_json, say_table
+from cli.output import print_line, print_notice, say_json, say_table
 from dledger.config import build_config, expand_path, read_toml
 from dledger.runtime.private_files import PUBLIC, make_folder, write_file
 
@@ -40,7 +40,7 @@ PlanOption = Annotated[
         "--cluster",
         metavar="FILE",
         parser=expand_path,
-        help=f"The plan; by default ./{PLAN_NAME}, else {PLAN_PLACES[1]}.",
+        help=f"Cluster plan file. Default: ./{PLAN_NAME}, else {PLAN_PLACES[1]}.",
     ),
 ]
 HostsOption = Annotated[
@@ -48,17 +48,25 @@ HostsOption = Annotated[
     typer.Option(
         "--hosts",
         metavar="A,B,C",
-        help="Create the plan first if there is none, as `dledger cluster init` does.",
+        help=(
+            "If there is no cluster plan, create one for these hosts, as `dledger "
+            "cluster init` does."
+        ),
     ),
 ]
 HostOption = Annotated[
     str | None,
-    typer.Option("--host", help="Which host of the plan this is, if its addresses do not say."),
+    typer.Option(
+        "--host", help=("This machine's host name in the cluster plan, if it cannot be detected.")
+    ),
 ]
 RootOption = Annotated[
     Path | None,
     typer.Option(
-        "--data", metavar="DIR", parser=expand_path, help="Data directory, instead of the plan's."
+        "--data",
+        metavar="DIR",
+        parser=expand_path,
+        help=("Data directory. Default: the cluster plan's."),
     ),
 ]
 
@@ -73,24 +81,29 @@ InitHosts = Annotated[
     typer.Option(
         "--hosts",
         metavar="A,B,C",
-        help="Names or addresses of the hosts, as all hosts and clients reach them.",
+        help="Host names or addresses, reachable from all hosts and clients.",
     ),
 ]
 Groups = Annotated[
     int | None,
-    typer.Option("--groups", help="Number of broker groups; default: enough to use every host."),
+    typer.Option(
+        "--broker-groups",
+        "--groups",
+        help="Number of broker groups. Default: enough to use every host.",
+    ),
 ]
 InitReplicas = Annotated[
     int | None,
     typer.Option(
-        "--replicas", help="Replicas of each group: 1, 3 or 5. Default: 3, on a single host 1."
+        "--replicas",
+        help=("Replicas per broker group: 1, 3 or 5. Default: 3, or 1 on a single host."),
     ),
 ]
 Nameservers = Annotated[
     int | None,
     typer.Option(
         "--nameservers",
-        help="Number of nameservers; default: one on each of the first three hosts.",
+        help="Number of nameservers. Default: one on each of the first three hosts.",
     ),
 ]
 NameserverHosts = Annotated[
@@ -98,7 +111,7 @@ NameserverHosts = Annotated[
     typer.Option(
         "--nameserver-hosts",
         metavar="X,Y",
-        help="Hosts of the nameservers, if they are others.",
+        help="Hosts for the nameservers. Default: the brokers' hosts.",
     ),
 ]
 InitData = Annotated[
@@ -107,7 +120,10 @@ InitData = Annotated[
 Output = Annotated[
     Path,
     typer.Option(
-        "--output", metavar="FILE", parser=expand_path, help="Where to write it; - prints it."
+        "--output",
+        metavar="FILE",
+        parser=expand_path,
+        help=("File to write the plan to, or - for standard output."),
     ),
 ]
 Secure = Annotated[
@@ -133,9 +149,9 @@ def init(
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
     json_output: JsonOption = False,
 ) -> None:
-    """Write the plan of a new cluster: which replica and nameserver runs on which host.
+    """Write the plan of a new cluster, which assigns replicas and nameservers to hosts.
 
-    The same options always give the same file, so you can copy it to the hosts or create it on
+    The same options always produce the same file, so you can copy it to the hosts or create it on
     each.
     """
     from broker.cluster.plan import ClusterPlan
@@ -157,7 +173,7 @@ def init(
     text = plan_text(make_plan(wanted))
     plan = build_config(ClusterPlan, tomllib.loads(text))
     if str(output) == "-":
-        say(text.rstrip())
+        print_line(text.rstrip())
         return
     if output.exists() and output.read_text(encoding="utf-8") != text and not force:
         raise UsageError(f"{output} holds another plan; replace it with --force")
@@ -170,14 +186,16 @@ def init(
         return
     _say_plan(plan)
     if secure:
-        say(
+        print_line(
             f"Copy the content of {folder}/HOST to /etc/dledger on that host, and start its "
             "servers:"
         )
     else:
-        say(f"written to {output}. Copy the file to every host, and start its servers there:")
-    say("  dledger service install   as systemd's services, or")
-    say("  dledger cluster start     in the foreground")
+        print_line(
+            f"written to {output}. Copy the file to every host, and start its servers there:"
+        )
+    print_line("  dledger service install   as systemd's services, or")
+    print_line("  dledger cluster start     in the foreground")
 
 
 @app.command("show")
@@ -188,7 +206,7 @@ def show(
 ) -> None:
     """Print the plan of a running cluster, even if it was set up without one.
 
-    With --cluster it prints what that file says, and asks no server.
+    With --cluster, print the content of that file without contacting any server.
     """
     if cluster is not None:
         path, plan = load(cluster)
@@ -203,7 +221,7 @@ def show(
     if json_output:
         say_json(found)
     else:
-        say(plan_text(found).rstrip())
+        print_line(plan_text(found).rstrip())
 
 
 Detach = Annotated[bool, typer.Option("--detach", help="Leave the processes running and return.")]
@@ -222,29 +240,29 @@ def start(
 ) -> None:
     """Start this host's nameserver and replicas.
 
-    They run in the foreground until Ctrl-C, and are restarted if they end.
+    They run in the foreground until Ctrl-C and are restarted if they exit.
     """
     from cli.cluster.plan_host import HostPart, LeaderWatch, hosts_here, planned_processes
 
     path, plan = load(cluster, hosts)
     for text in plan.advice():
-        note(f"warning: {text}")
+        print_notice(f"warning: {text}")
     root = (data or plan.data_directory).absolute()
     here = hosts_here(plan, host)
     processes = planned_processes(plan, path, here, root)
     try:
         make_folder(root)
     except OSError as error:
-        text = f"cannot write {root}: {error.strerror}; take another directory with --data"
+        text = f"cannot write {root}: {error.strerror}; choose another directory with --data"
         raise CommandError(text) from error
     part, leaders = HostPart(processes), LeaderWatch(plan, here, timeout)
     with stop_signals(detach) as stopping:
         started = part.start()
         try:
-            said = note if json_output else say
+            said = print_notice if json_output else print_line
             said(f"{', '.join(here)}: started {', '.join(started) or 'nothing, all of it runs'}")
             if detach:
-                while not leaders.look(said):
+                while not leaders.poll(said):
                     if failures := part.failures():
                         raise CommandError("\n".join(failures.values()))
                     time.sleep(_CHECK_S)
@@ -252,9 +270,9 @@ def start(
                 if json_output:
                     say_json({"hosts": here, "started": started})
                 return
-            note("Ctrl-C stops them.")
-            while part.look(note) and not stopping.wait(_CHECK_S):
-                leaders.look(said)
+            print_notice("Ctrl-C stops them.")
+            while part.poll(print_notice) and not stopping.wait(_CHECK_S):
+                leaders.poll(said)
         finally:
             if not detach:
                 tell_stopped(stop_or_kill(part.stop), STOP_GRACE_S)
@@ -269,22 +287,22 @@ def stop(
     ] = STOP_GRACE_S,
     json_output: JsonOption = False,
 ) -> None:
-    """Stop what `dledger cluster start --detach` started on this host."""
+    """Stop the processes that `dledger cluster start --detach` started on this host."""
     root = data or load(cluster)[1].data_directory
     results = LocalCluster(root, ClusterSpec()).stop(grace)
     say_stopped(results, grace, json_output=json_output)
 
 
 def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan]:
-    """Returns the plan that a command means, and where it lies.
+    """Find and load the cluster plan. Return its absolute path and the plan.
 
     Args:
-        path: As given; looked for if None.
-        hosts: Of a new cluster: if there is no plan it is written.
+        path: The value of `--cluster`. If None, the standard locations are searched.
+        hosts: The value of `--hosts`. If given, a missing plan is created for these hosts.
 
     Raises:
-        UsageError: There is none, or one of other hosts.
-        ConfigError: Something in it is wrong.
+        UsageError: There is no plan, or its hosts differ from `hosts`.
+        ConfigError: The plan is invalid.
     """
     path = path or find_plan()
     if hosts is not None:
@@ -299,13 +317,13 @@ def load(path: Path | None, hosts: str | None = None) -> tuple[Path, ClusterPlan
 
 
 def _ensure_plan(path: Path, hosts: str) -> Path:
-    """Writes the plan of a cluster of these hosts, unless it is there."""
+    """Write a plan for these hosts, or check that the existing plan has the same hosts."""
     from cli.cluster.plan_builder import Wanted, make_plan, plan_text, split_hosts
 
     wanted = split_hosts(hosts)
     if not path.exists():
         write_file(path, plan_text(make_plan(Wanted(hosts=wanted))).encode(), PUBLIC)
-        note(f"{path.absolute()} was written")
+        print_notice(f"{path.absolute()} was written")
     elif set(planned := hosts_plan(path).hosts()) != set(wanted):
         raise UsageError(
             f"{path} is the plan of {','.join(planned)}: omit --hosts to use it, or replace it "

@@ -1,4 +1,4 @@
-"""`dledger config show|set`: the settings that hold, defaults included."""
+"""`dledger config show|set`: the effective settings of brokers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cli.cluster import probe
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import say, say_json, say_table
+from cli.output import print_line, say_json, say_table
 from cli.runner import ask
 from dledger.codes import RequestCode, ResponseCode
 from dledger.config import expand_path
@@ -20,7 +20,7 @@ from dledger.config import expand_path
 app = typer.Typer(help="Show and change brokers' settings.", no_args_is_help=True)
 
 _CHANGE_S = 10.0
-# What every replica has for itself: not worth calling changed.
+# Settings that identify a replica. `--changed` does not list them.
 _IDENTITY = frozenset(
     {"replica_id", "replicas", "data_directory", "broker_name", "cluster_name", "nameservers"}
 )
@@ -37,13 +37,14 @@ Config = Annotated[
         "--config",
         metavar="FILE",
         parser=expand_path,
-        help="Read a broker.toml instead of asking brokers.",
+        help="Read a broker.toml instead of querying brokers.",
     ),
 ]
 Address = Annotated[
-    str | None, typer.Option("--address", metavar="HOST:PORT", help="A running replica.")
+    str | None,
+    typer.Option("--address", metavar="HOST:PORT", help=("Query the replica at this address.")),
 ]
-Changed = Annotated[bool, typer.Option("--changed", help="Only what differs from the defaults.")]
+Changed = Annotated[bool, typer.Option("--changed", help="Show only non-default settings.")]
 
 
 @app.command("show")
@@ -55,10 +56,10 @@ def show(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Show the settings in effect and where each comes from.
+    """Show the effective settings and their defaults.
 
-    Without --config, --cluster or --address the leaders of all broker groups are asked. With
-    --cluster each replica of the plan is shown as it will start.
+    Without --config, --cluster or --address, the leaders of all broker groups are queried. With
+    --cluster, each replica is shown with the settings it will start with.
     """
     from broker.config import parse_address
 
@@ -97,30 +98,41 @@ def show(
 def set_(
     settings: Annotated[
         list[str],
-        typer.Argument(metavar="NAME=VALUE...", help="E.g. store.retention_hours=7d."),
+        typer.Argument(
+            metavar="NAME=VALUE...", help=("Settings to change, e.g. store.retention_hours=7d.")
+        ),
     ],
     cluster: PlanOption = None,
     group: Annotated[
-        str | None, typer.Option("--group", help="Only this broker group; default: all.")
+        str | None,
+        typer.Option(
+            "--broker-group", "--group", help=("Change only this broker group. Default: all.")
+        ),
     ] = None,
     address: Annotated[
-        str | None, typer.Option("--address", metavar="HOST:PORT", help="Only this replica.")
+        str | None,
+        typer.Option(
+            "--address", metavar="HOST:PORT", help=("Change only the replica at this address.")
+        ),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Change settings of running brokers, or of a plan with --cluster.
+    """Change the settings of running brokers, or of a cluster plan with --cluster.
 
-    Settings of a broker group are replicated and go before every broker.toml and plan; others hold
-    on the asked replica until it stops. The value `default` resets them. In a plan, changes take
-    effect when the replicas start again; every host has its own copy of it.
+    Settings that apply to a whole broker group are replicated and override broker.toml and the
+    plan. Other settings apply only to the contacted replica, until it stops. The value `default`
+    resets a setting. Changes to a plan take effect when the replicas restart, and every host has
+    its own copy of the plan.
     """
     changes = dict(map(_setting, settings))
     if cluster is not None:
         from cli.cluster.plan_editor import change_plan
 
         if group or address:
-            raise UsageError("--cluster changes all replicas of the plan: edit it for one")
+            raise UsageError(
+                "--cluster changes all replicas of the plan: edit the file to change only some"
+            )
         places = change_plan(cluster, changes)
         text = f"{cluster} was changed: restart the replicas one at a time"
     else:
@@ -130,7 +142,7 @@ def set_(
     if json_output:
         say_json({"changed": places, "settings": changes})
     else:
-        say(text)
+        print_line(text)
 
 
 # --- private ------------------------------------------------------------------------------------
@@ -144,10 +156,11 @@ def _setting(text: str) -> tuple[str, str]:
 
 
 def _change_all(places: Sequence[str], changes: Mapping[str, str]) -> None:
-    """Has replicas change settings, one after the other.
+    """Apply settings to the replicas in order.
 
     Raises:
-        CommandError: One refuses, or does not answer. The text names those that were changed.
+        CommandError: A replica rejected the change or did not respond. The message names the
+            replicas already changed.
     """
     for count, place in enumerate(places):
         try:
@@ -160,18 +173,18 @@ def _change_all(places: Sequence[str], changes: Mapping[str, str]) -> None:
 
 
 def _change(address: str, changes: Mapping[str, str]) -> None:
-    """Has a replica change settings.
+    """Apply settings to one replica.
 
     Raises:
-        CommandError: It refuses, and nothing was changed there; or it does not answer.
+        CommandError: The replica rejected the change as a whole, or did not respond.
     """
-    # As Java writes properties.
+    # The body is in the format of Java properties.
     body = "".join(f"{name}={value}\n" for name, value in changes.items()).encode()
     code = RequestCode.UPDATE_BROKER_CONFIG
     answer = probe.call(address, code, body=body, timeout_s=_CHANGE_S)
     probe.check_allowed(answer, address)
     if answer is None:
-        text = f"{address} did not answer in time; look with `dledger config show`"
+        text = f"{address} did not answer in time; check the outcome with `dledger config show`"
         raise CommandError(text, ExitCode.UNKNOWN)
     if answer.code != ResponseCode.SUCCESS:
         raise CommandError(f"{address}: {answer.remark}")

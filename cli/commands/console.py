@@ -16,20 +16,20 @@ from cli.options import (
     local_plan,
     nameserver_list,
 )
-from cli.output import say, say_json
+from cli.output import print_line, say_json
 from dledger.config import expand_path
 from dledger.net.addresses import join_address, numeric_address, split_address
 
 DEFAULT_LISTEN: Final = "127.0.0.1:9870"
 MISSING: Final = (
-    "the console needs some packages more: pip install 'dledger-mq[console]', "
-    "or pip install '.[console]' in a clone"
+    "the console needs additional packages: pip install 'dledger-mq[console]', or "
+    "pip install '.[console]' in a clone"
 )
 
 
 def console(
     listen: Annotated[
-        str, typer.Option("--listen", metavar="HOST:PORT", help="Where browsers reach it.")
+        str, typer.Option("--listen", metavar="HOST:PORT", help="Address to listen on.")
     ] = DEFAULT_LISTEN,
     tls: Annotated[
         Path | None,
@@ -37,23 +37,28 @@ def console(
             "--tls",
             metavar="FILE",
             parser=expand_path,
-            help="Certificate and key (PEM); needed for any address but loopback.",
+            help=(
+                "PEM file with the console's certificate and key. Required unless "
+                "listening on loopback."
+            ),
         ),
     ] = None,
     names: Annotated[
         list[str] | None,
         typer.Option(
-            "--name", metavar="HOST", help="Another name under which browsers know it; repeatable."
+            "--name",
+            metavar="HOST",
+            help=("Additional host name that browsers use to reach the console. Repeatable."),
         ),
     ] = None,
     data: DataOption = DEFAULT_DATA,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Serve a web page that says what is wrong, and why a message is not consumed.
+    """Serve the web console, which shows cluster problems and why messages are not consumed.
 
-    People log in as users of the cluster, and may do what these may. Where a cluster requires no
-    users, everybody on this machine may use it.
+    People log in as users of the cluster and have those users' permissions. If the cluster requires
+    no users, anyone on this machine can use the console.
     """
     place = split_address(listen)
     if place is None:
@@ -79,7 +84,7 @@ def console(
     )
     address = f"{scheme}://{join_address(place[0], server.port)}/"
     shown = {"address": address}
-    server.run(lambda: say_json(shown) if json_output else say(f"console     {address}"))
+    server.run(lambda: say_json(shown) if json_output else print_line(f"console     {address}"))
 
 
 def _is_loopback(host: str) -> bool:
@@ -88,7 +93,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _certified(path: Path | None) -> tuple[str, ...]:
-    """Returns the hosts that a certificate is for."""
+    """Return the host names in a certificate."""
     if path is None:
         return ()
     from dledger.tls.pem import read_certificates

@@ -1,4 +1,4 @@
-"""`dledger consume`: one message body a line, committed once it has been written out."""
+"""`dledger consume`: prints one message per line and commits it after it is written."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ import typer
 
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
-from cli.output import is_output_terminal, note, terminal_bytes, write_out
+from cli.output import is_output_terminal, print_notice, terminal_bytes, write_out
 from cli.runner import note_unreached
 from cli.streams.json_output import json_line
 from cli.streams.shutdown import Ending
-from cli.streams.wait_notices import Waiting
+from cli.streams.wait_notices import WaitReporter
 from dledger.errors import DLedgerError, NotFoundError, OffsetOutOfRangeError
 from dledger.model import ConsumeFrom, MessageQueue
 
@@ -28,27 +28,27 @@ if TYPE_CHECKING:
     from dledger.client.consumer.push_consumer import AsyncPushConsumer
     from dledger.message import ReceivedMessage
 
-# Longer than any run: we commit ourselves, always after what is committed has been written out.
+# Disables auto-commit. This command commits explicitly, after flushing its output.
 _NEVER_S = 1e8
 _COMMIT_S = 1.0
 _LAST_COMMIT_S = 30.0
-_ASKED_COMMIT_S = 5.0  # whoever asks a command to end soon kills it
+_ASKED_COMMIT_S = 5.0  # after a signal; a supervisor will soon send SIGKILL
 _ASSIGN_PATIENCE_S = 15.0
 _POLL_S = 0.1
 _PULL_COUNT = 1000
 _OUT_BYTES = 64 * 1024
-_OUT_MESSAGES = 500  # less than a queue's window holds, or reading would wait for the next commit
+_OUT_MESSAGES = 500  # below a queue's flow-control window, or reads would stall until a commit
 
 
 @dataclass(kw_only=True)
 class ConsumeJob:
-    """What to read.
+    """The parameters of `dledger consume`.
 
     Attributes:
-        queue: Only the queues of this id.
-        count: Stop after so many messages; `None`: no limit.
-        timeout_s: Stop when no message came for so long.
-        as_json: One JSON object a line instead of the raw body.
+        queue: Read only the queues with this ID.
+        count: Stop after this many messages, or None for no limit.
+        timeout_s: Stop after this long without a message.
+        as_json: Print a JSON object per line instead of the raw body.
     """
 
     topic: str
@@ -64,14 +64,14 @@ class ConsumeJob:
 
 @dataclass(kw_only=True)
 class Output:
-    """Messages on their way to standard output.
+    """A buffer of messages for standard output.
 
-    Invariant: a message counts as processed only after its bytes have been written out, so that
-    whatever is committed, by whomever, has been.
+    Invariant: a message counts as processed only after its bytes have been written, so no commit
+    can cover an unwritten message.
 
     Attributes:
         is_terminal: Escape control characters. Pipes and files get the exact bytes.
-        written: Called for each message once it has been written out.
+        written: Callbacks of the buffered messages, called after the next flush.
     """
 
     as_json: bool = False
@@ -81,12 +81,7 @@ class Output:
     written: list[Callable[[], object]] = field(default_factory=list)
 
     def write(self, message: ReceivedMessage, written: Callable[[], object] | None = None) -> None:
-        """Takes a message.
-
-        Args:
-            message: The message.
-            written: Called once it has been written out.
-        """
+        """Buffer a message. `written` is called once the message has been flushed."""
         self.count += 1
         data = json_line(message) if self.as_json else message.body
         self.buffer += terminal_bytes(data, is_json=self.as_json) if self.is_terminal else data
@@ -97,10 +92,10 @@ class Output:
             self.flush()
 
     def flush(self) -> None:
-        """Hands everything to the operating system.
+        """Write the buffer to standard output and run the callbacks.
 
         Raises:
-            OSError: Some of it may not have been written.
+            OSError: Part of the buffer may not have been written.
         """
         write_out(self.buffer)
         self.buffer.clear()
@@ -111,7 +106,9 @@ class Output:
 
 Start = Annotated[
     str,
-    typer.Option("--from", help="Where a group without offsets begins: earliest or latest."),
+    typer.Option(
+        "--from", help=("Initial offset if the consumer group has none: earliest or latest.")
+    ),
 ]
 Queue = Annotated[
     int | None, typer.Option("--queue", min=0, help="Read only the queue with this id.")
@@ -121,15 +118,18 @@ Timeout = Annotated[
     float | None,
     typer.Option("--timeout", min=0.0, help="Stop after this many seconds without a message."),
 ]
-Tags = Annotated[str, typer.Option("--tags", help="Only messages with these tags: a || b.")]
+Tags = Annotated[str, typer.Option("--tags", help="Tag filter, such as 'a || b'.")]
 Format = Annotated[
-    str, typer.Option("--format", help="raw: the body; json: an object with all fields.")
+    str,
+    typer.Option(
+        "--format", help=("Output format: raw (the body) or json (an object with all fields).")
+    ),
 ]
 
 
 def consume(
     topic: Annotated[str, typer.Argument(metavar="TOPIC")],
-    group: Annotated[str, typer.Option("--group", help="Consumer group, whose offsets are kept.")],
+    group: Annotated[str, typer.Option("--group", help="Consumer group to consume as.")],
     start: Start = "latest",
     queue: Queue = None,
     count: Count = None,
@@ -139,11 +139,11 @@ def consume(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Print messages, one per line, and commit the group's offsets.
+    """Print messages, one per line, and commit the consumer group's offsets.
 
-    Members of a group share the queues; with --queue it reads one queue, even if another member has
-    it. Ends after --count messages, after --timeout seconds without a message, or at Ctrl-C, and
-    commits what it has printed.
+    Members of a consumer group share the queues. With --queue the command reads that queue even if
+    it is assigned to another member. It stops after --count messages, after --timeout seconds
+    without a message, or on Ctrl-C, and commits the messages it has printed.
     """
     starts = {"earliest": ConsumeFrom.EARLIEST, "latest": ConsumeFrom.LATEST}
     if start not in starts:
@@ -165,19 +165,15 @@ def consume(
     output = Output(as_json=job.as_json)
     with Ending() as ending:
         if asyncio.run(run_consume(job, output, ending)):
-            note_unreached(nameserver)  # what nothing more came of may be half of the topic
+            note_unreached(nameserver)  # the timeout may be due to an unreachable broker group
         if not json_output:
-            note(f"{output.count:,} messages in {time.monotonic() - began:.1f} s")
+            print_notice(f"{output.count:,} messages in {time.monotonic() - began:.1f} s")
         if ending.number not in (None, signal.SIGINT):
             ending.leave()
 
 
 async def run_consume(job: ConsumeJob, output: Output, ending: Ending) -> bool:
-    """Reads, writes out and commits until the job's end.
-
-    Returns:
-        Whether it ended because nothing more came.
-    """
+    """Consume, print and commit messages. Return whether the idle timeout ended the job."""
     stopping = ending.event()
     read = _consume_share if job.queue is None else _consume_queue
     await read(job, output, stopping)
@@ -185,7 +181,7 @@ async def run_consume(job: ConsumeJob, output: Output, ending: Ending) -> bool:
 
 
 async def _consume_share(job: ConsumeJob, output: Output, stopping: asyncio.Event) -> None:
-    """As a member of the group."""
+    """Consume as a member of the consumer group."""
     from dledger.client.config import PushConsumerConfig
     from dledger.client.consumer.push_consumer import AsyncPushConsumer
 
@@ -199,22 +195,22 @@ async def _consume_share(job: ConsumeJob, output: Output, stopping: asyncio.Even
     async with consumer:
         deliveries = consumer.reader.deliveries
         began = committed = time.monotonic()
-        silence, waiting = _Silence(consumer), Waiting()
-        # At least one look at what is there already.
-        patience_s = math.inf if job.timeout_s is None else max(job.timeout_s, _POLL_S)
+        silence, waiting = _Silence(consumer), WaitReporter()
+        # Poll at least once, even with --timeout 0.
+        timeout_s = math.inf if job.timeout_s is None else max(job.timeout_s, _POLL_S)
         while not stopping.is_set() and (job.count is None or output.count < job.count):
             delivery = await deliveries.take(_POLL_S)
             now = time.monotonic()
-            waiting.look(consumer.reader.hindrance)
-            await silence.look(now, is_over=delivery is not None)
+            waiting.update(consumer.reader.hindrance)
+            await silence.update(now, is_over=delivery is not None)
             if delivery is not None:
                 output.write(delivery.message, partial(deliveries.finish, delivery))
             elif consumer.reader.refusal is not None:
                 output.flush()
                 raise consumer.reader.refusal
-            elif silence.seconds >= patience_s:
+            elif silence.seconds >= timeout_s:
                 break
-            elif not silence.says_something and now - began >= patience_s:
+            elif not silence.says_something and now - began >= timeout_s:
                 await _explain_nothing_assigned(job, now - began, consumer.reader.hindrance)
             if now - committed >= _COMMIT_S:
                 output.flush()
@@ -225,10 +221,10 @@ async def _consume_share(job: ConsumeJob, output: Output, stopping: asyncio.Even
 
 
 class _Silence:
-    """For how long no message has come although one could have.
+    """A timer of how long no message has arrived although one could have.
 
-    Neither before this member has its queues, nor while this process did not run: what came then is
-    yet to be read.
+    It excludes the time before queues are assigned and the time this process was suspended, since
+    messages from those periods are still to be read.
     """
 
     def __init__(self, consumer: AsyncPushConsumer) -> None:
@@ -237,8 +233,8 @@ class _Silence:
         self._consumer = consumer
         self._looked = time.monotonic()
 
-    async def look(self, now: float, *, is_over: bool) -> None:
-        """Counts on, after each `_POLL_S` at the latest."""
+    async def update(self, now: float, *, is_over: bool) -> None:
+        """Advance or reset the timer. Call at least every `_POLL_S`."""
         if is_over:
             self.seconds = 0.0
         elif self.says_something:
@@ -249,26 +245,26 @@ class _Silence:
 
 
 async def _explain_nothing_assigned(
-    job: ConsumeJob, waited_s: float, hindrance: DLedgerError | None
+    job: ConsumeJob, waited_s: float, last_error: DLedgerError | None
 ) -> None:
-    """Tells a queue without messages from one that could not be read at all.
+    """Raise if no queue can be assigned, so that this is not mistaken for an empty topic.
 
-    Returns while there is hope: an election may be under way.
+    Return normally during the grace period, since an election may be in progress.
 
     Raises:
-        DLedgerError: There is no such topic, nobody answers, or it has taken too long.
+        DLedgerError: The topic does not exist, no server responds, or the grace period is over.
     """
     from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 
     async with AsyncPullConsumer(job.group, nameserver=job.nameserver) as consumer:
         await consumer.queues(job.topic)
     if waited_s >= _ASSIGN_PATIENCE_S:
-        text = f"no queue of {job.topic} could be taken within {waited_s:.0f} s"
-        raise CommandError(f"{text}: {hindrance}" if hindrance else text)
+        text = f"no queue of {job.topic} was assigned within {waited_s:.0f} s"
+        raise CommandError(f"{text}: {last_error}" if last_error else text)
 
 
 async def _consume_queue(job: ConsumeJob, output: Output, stopping: asyncio.Event) -> None:
-    """One queue id, by explicit pulls: of each broker group that has it."""
+    """Pull the queue with the job's ID from each broker group that has it."""
     from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 
     consumer = AsyncPullConsumer(job.group, nameserver=job.nameserver, consume_from=job.start)
@@ -307,13 +303,15 @@ async def _pull(
     job: ConsumeJob,
     output: Output,
 ) -> bool:
-    """Writes out the next messages of a queue; returns whether there were any."""
+    """Print the next messages of a queue and return whether there were any."""
     try:
         messages = await consumer.pull(
             queue, count_max=count_max, timeout_s=_POLL_S, expression=job.expression
         )
     except OffsetOutOfRangeError as error:
-        note(f"{queue.broker_name} queue {queue.queue_id}: {error}; continuing at its beginning")
+        print_notice(
+            f"{queue.broker_name} queue {queue.queue_id}: {error}; continuing at its beginning"
+        )
         consumer.seek(queue, error.offset_min)
         return True
     for message in messages:
@@ -321,18 +319,18 @@ async def _pull(
     return bool(messages)
 
 
-async def _commit(commit: Callable[[], Awaitable[object]], patience_s: float) -> None:
-    """Commits; an election may make it fail for a while, which only the last commit waits for.
+async def _commit(commit: Callable[[], Awaitable[object]], timeout_s: float) -> None:
+    """Commit offsets, retrying for `timeout_s`. With 0, ignore a retryable failure.
 
     Raises:
-        DLedgerError: The last commit did not succeed in time: what was printed may come again.
+        DLedgerError: The commit failed, so printed messages may be redelivered.
     """
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     while True:
         try:
             await commit()
         except DLedgerError as error:
-            if patience_s == 0.0 and error.retryable:
+            if timeout_s == 0.0 and error.retryable:
                 return
             if not error.retryable or time.monotonic() >= deadline:
                 raise

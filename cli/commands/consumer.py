@@ -10,7 +10,7 @@ import typer
 
 from cli.errors import CommandError
 from cli.options import JsonOption, NameserverOption
-from cli.output import confirm, duration, note, say, say_json, say_table
+from cli.output import confirm, duration, print_line, print_notice, say_json, say_table
 from cli.runner import ask, require_group
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from dledger.client.results import QueueProgress
     from dledger.model import ConsumeFrom, MessageQueue
 
-app = typer.Typer(help="Show and move consumer groups.", no_args_is_help=True)
+app = typer.Typer(help="Inspect consumer groups and manage their offsets.", no_args_is_help=True)
 
 
 @app.command("list")
@@ -42,13 +42,13 @@ def list_(nameserver: NameserverOption = None, json_output: JsonOption = False) 
 @app.command("progress")
 def progress(
     group: Annotated[str, typer.Option("--group", help="Consumer group.")],
-    topic: Annotated[str, typer.Option("--topic", help="Only this topic.")] = "",
+    topic: Annotated[str, typer.Option("--topic", help="Show only this topic.")] = "",
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Show a group's committed offset, newest offset and lag for each queue.
+    """Show a consumer group's committed offset, newest offset and lag for each queue.
 
-    The lag counts what can still arrive, not what retention has deleted.
+    The lag excludes messages that retention has deleted.
     """
 
     async def question(admin: AsyncAdmin) -> list[QueueProgress]:
@@ -102,7 +102,7 @@ def progress(
         ],
     )
     since = "" if oldest_s is None else f"; the oldest has waited for {duration(oldest_s)}"
-    say(f"lag of {group}: {lag:,}{since}")
+    print_line(f"lag of {group}: {lag:,}{since}")
 
 
 To = Annotated[
@@ -110,27 +110,34 @@ To = Annotated[
     typer.Option(
         "--to",
         metavar="earliest|latest|TIME|OFFSET",
-        help="Where to: TIME as 2026-01-31T12:00 (local unless it names a zone) or in ms since "
-        "the epoch with the suffix 'ms'; OFFSET a plain number, with --queue.",
+        help=(
+            "The new position. TIME is like 2026-01-31T12:00 (local unless it has a "
+            "zone), or milliseconds since the epoch with the suffix 'ms'. OFFSET is a "
+            "number and needs --queue."
+        ),
     ),
 ]
 BrokerGroup = Annotated[
     str | None,
-    typer.Option("--broker-group", help="Broker group of the queue, if there are several."),
+    typer.Option(
+        "--broker-group", help=("With --queue: the queue's broker group, if the topic has several.")
+    ),
 ]
 
 
 @app.command("reset")
 def reset(
     group: Annotated[str, typer.Option("--group", help="Consumer group.")],
-    topic: Annotated[str, typer.Option("--topic", help="Topic.")],
+    topic: Annotated[str, typer.Option("--topic", help="Topic whose offsets are reset.")],
     to: To,
-    queue: Annotated[int | None, typer.Option("--queue", help="Only this queue id.")] = None,
+    queue: Annotated[
+        int | None, typer.Option("--queue", help="Reset only the queue with this ID.")
+    ] = None,
     broker_group: BrokerGroup = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Move a consumer group to another offset or time, even while members run."""
+    """Move a consumer group to another offset or time, even while its members are running."""
     target = parse_target(to, has_queue=queue is not None)
 
     async def question(admin: AsyncAdmin) -> dict[MessageQueue, int]:
@@ -177,13 +184,17 @@ def reset(
 
 @app.command("clone")
 def clone(
-    source: Annotated[str, typer.Option("--from-group", help="Group whose offsets are copied.")],
-    target: Annotated[str, typer.Option("--to-group", help="Group to move.")],
-    topic: Annotated[str, typer.Option("--topic", help="Only this topic.")] = "",
+    source: Annotated[
+        str, typer.Option("--from-group", help=("Consumer group to copy the offsets from."))
+    ],
+    target: Annotated[
+        str, typer.Option("--to-group", help=("Consumer group to copy the offsets to."))
+    ],
+    topic: Annotated[str, typer.Option("--topic", help="Copy only this topic's offsets.")] = "",
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Move a consumer group to the offsets of another one."""
+    """Copy the offsets of one consumer group to another."""
 
     async def question(admin: AsyncAdmin) -> None:
         if not await admin.consumer_progress(source, topic):
@@ -197,19 +208,19 @@ def clone(
     if json_output:
         say_json({"group": target, "from_group": source, "topic": topic or None})
     else:
-        say(f"{target} continues where {source} is")
+        print_line(f"{target} continues where {source} is")
 
 
 @app.command("delete")
 def delete(
     group: Annotated[str, typer.Option("--group", help="Consumer group.")],
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Delete a consumer group and its offsets. Its dead letters stay."""
+    """Delete a consumer group and its offsets. Its dead letters are kept."""
     if not yes and not confirm(f"Delete {group} with all its offsets?"):
-        note(f"{group} was not deleted")
+        print_notice(f"{group} was not deleted")
         raise typer.Abort
 
     async def question(admin: AsyncAdmin) -> int:
@@ -222,22 +233,25 @@ def delete(
     if json_output:
         say_json({"group": group, "deleted": True, "members_online": members})
         return
-    say(f"{group} deleted")
+    print_line(f"{group} deleted")
     if members:
-        note(f"its members are online ({members}): they make it anew; stop them, then delete again")
+        print_notice(
+            f"its members are online ({members}) and will create it again; stop them, "
+            "then delete it again"
+        )
 
 
 class Offset(NamedTuple):
-    """A plain offset of one queue."""
+    """A queue offset, as opposed to a timestamp."""
 
     value: int
 
 
 def parse_target(text: str, *, has_queue: bool) -> ConsumeFrom | int | Offset:
-    """Returns what `--to` means: a place, a time in ms since the epoch, or an offset.
+    """Parse `--to` into earliest or latest, a time in ms since the epoch, or an offset.
 
     Raises:
-        typer.BadParameter: None of these, or an offset without a queue.
+        typer.BadParameter: The text is invalid, or is an offset without `--queue`.
     """
     from dledger.model import ConsumeFrom
 

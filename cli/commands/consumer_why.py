@@ -1,4 +1,4 @@
-"""`dledger consumer why` finds what is stuck; `dledger message retry|skip|give-up` helps."""
+"""`dledger consumer why` and `dledger message retry|skip|give-up`, for stuck consumers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import typer
 
 from cli.diagnosis.reasons import Reasons, moment
 from cli.options import JsonOption, NameserverOption
-from cli.output import duration, say, say_json, say_table
+from cli.output import duration, print_line, say_json, say_table
 from cli.runner import ask, require_group
 from dledger.escaping import escape_line
 
@@ -20,12 +20,14 @@ if TYPE_CHECKING:
     from dledger.message import ReceivedMessage
 
 Group = Annotated[str, typer.Option("--group", help="Consumer group.")]
-Id = Annotated[str, typer.Argument(metavar="ID", help="Offset id or unique key.")]
-Topic = Annotated[str | None, typer.Option("--topic", help="Its topic; a unique key needs it.")]
+Id = Annotated[str, typer.Argument(metavar="ID", help="The message's offset ID or unique key.")]
+Topic = Annotated[
+    str | None, typer.Option("--topic", help=("The message's topic; required with a unique key."))
+]
 
 
 def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
-    """Say why a consumer group does not get further, for each queue with a backlog."""
+    """Explain why a consumer group is not progressing, for each queue with a backlog."""
 
     async def question(admin: AsyncAdmin) -> GroupStanding:
         found = await admin.waiting().standing(group)
@@ -65,9 +67,9 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
         return
     for timer in timers:
         when = reasons.of_retry(timer).say(moment)
-        say(escape_line(f"{timer.keys or timer.unique_key} {when}"))
+        print_line(escape_line(f"{timer.keys or timer.unique_key} {when}"))
     if not rows:
-        say(f"nothing waits for {group}")
+        print_line(f"nothing waits for {group}")
         return
     say_table(
         ["topic", "queue", "waits for", "behind", "state", "cause"],
@@ -92,7 +94,7 @@ def retry(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Have a consumer group get a message again now."""
+    """Redeliver a message to a consumer group now."""
     _do(nameserver, message_id, topic, lambda i, message: i.retry(group, message))
     _done(f"{group} gets it again", group, message_id, json_output)
 
@@ -104,7 +106,7 @@ def skip(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Have a consumer group go on behind the next message of a queue."""
+    """Make a consumer group skip a message. It must be the next one in its queue."""
     _do(nameserver, message_id, topic, lambda i, message: i.skip(group, message))
     _done(f"{group} goes on behind it", group, message_id, json_output)
 
@@ -116,7 +118,7 @@ def give_up(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Put the next message of a queue among a consumer group's dead letters."""
+    """Dead-letter a message for a consumer group. It must be the next one in its queue."""
     _do(nameserver, message_id, topic, lambda i, message: i.give_up(group, message))
     _done(f"it is among the dead letters of {group}", group, message_id, json_output)
 
@@ -137,4 +139,4 @@ def _done(text: str, group: str, message_id: str, json_output: bool) -> None:
     if json_output:
         say_json({"group": group, "message_id": message_id, "done": True})
     else:
-        say(text)
+        print_line(text)

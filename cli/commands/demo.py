@@ -1,7 +1,4 @@
-"""`dledger demo`: a replicated broker survives `kill -9` of its leader, before your eyes.
-
-Compares what was acknowledged with what was consumed: pure.
-"""
+"""`dledger demo`: kills the leader during sends and verifies that no message is lost."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from cli.errors import CommandError, ExitCode
 from cli.options import JsonOption
-from cli.output import note, say, say_json
+from cli.output import print_line, print_notice, say_json
 from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
@@ -31,13 +28,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Verdict:
-    """What a comparison found.
+    """The result of comparing acknowledged and consumed messages.
 
     Attributes:
-        lost: Acknowledged, but not there.
+        lost: Messages acknowledged but not consumed.
         duplicates: Copies beyond the first.
-        out_of_order: First copies that come after the first copy of a later message of their queue.
-        phantoms: There, although never sent to that queue.
+        out_of_order: Messages first consumed after a later message of the same queue.
+        phantoms: Messages consumed from a queue that they were never sent to.
     """
 
     consumed: int
@@ -48,7 +45,7 @@ class Verdict:
 
     @property
     def is_violation(self) -> bool:
-        """Whether a promise was broken."""
+        """Whether a delivery guarantee was violated."""
         return bool(self.lost or self.duplicates or self.out_of_order or self.phantoms)
 
 
@@ -57,12 +54,12 @@ def compare(
     acknowledged: Mapping[int, Iterable[int]],
     consumed: Mapping[int, Iterable[int]],
 ) -> Verdict:
-    """Compares numbers by queue id.
+    """Compare the sequence numbers of messages. All mappings are keyed by queue ID.
 
     Args:
-        sent: Everything that was handed to the producer, ascending per queue.
-        acknowledged: The part of it that was acknowledged.
-        consumed: What was read, in the order of the queue.
+        sent: The numbers passed to the producer, ascending per queue.
+        acknowledged: The subset that was acknowledged.
+        consumed: The numbers read, in queue order.
     """
     total = lost = duplicates = out_of_order = phantoms = 0
     for queue_id in sorted({*sent, *consumed}):
@@ -91,7 +88,7 @@ def compare(
 
 TOPIC = "demo"
 QUEUES = 4
-# Few enough that the kill comes while most messages are still to be sent.
+# Small enough that many messages are still unsent when the leader is killed.
 IN_FLIGHT_MAX = 1000
 _SEND_TIMEOUT_S = 60.0
 _READ_IDLE_S = 2.0
@@ -100,11 +97,11 @@ _KILL_DELAY_S = 0.004
 
 @dataclass(kw_only=True)
 class Run:
-    """What happened, by queue id, and when.
+    """The sends and timings of a demo run.
 
     Attributes:
-        resent: Messages acknowledged after an attempt of unknown outcome.
-        pause_from, pause_to: The longest time without an acknowledgement since the kill.
+        resent: Messages acknowledged after an attempt with an unknown outcome.
+        pause_from, pause_to: The longest interval without an acknowledgement after the kill.
     """
 
     sent: dict[int, list[int]] = field(default_factory=lambda: {q: [] for q in range(QUEUES)})
@@ -122,7 +119,7 @@ class Run:
     half_done: asyncio.Event = field(default_factory=asyncio.Event)
 
     def settle(self, queue_id: int, number: int, future: asyncio.Future[SendResult]) -> None:
-        """Notes the outcome of one send."""
+        """Record the outcome of one send."""
         error = future.exception()
         if error is not None:
             self.failures.append(error)
@@ -143,7 +140,7 @@ class Run:
 
     @property
     def failover_ms(self) -> float | None:
-        """From the kill until writes went on after their longest standstill."""
+        """The time from the kill to the end of the longest pause in acknowledgements."""
         if self.killed_at is None or not self.pause_to:
             return None
         return (self.pause_to - self.killed_at) * 1000
@@ -151,16 +148,17 @@ class Run:
 
 def demo(
     messages: Annotated[
-        int, typer.Option("--messages", min=100, max=10_000_000, help="How many to send.")
+        int,
+        typer.Option("--messages", min=100, max=10_000_000, help=("Number of messages to send.")),
     ] = 20_000,
     json_output: JsonOption = False,
 ) -> None:
-    """Start three replicas, kill the leader while messages are sent, and count them.
+    """Start three replicas, kill the leader during sends, and verify the messages.
 
     Uses a temporary directory and free ports. The last line is JSON. Exit code 4 if an acknowledged
     message is lost, stored twice or out of order.
     """
-    tell: Callable[[str], None] = (lambda text: None) if json_output else say
+    tell: Callable[[str], None] = (lambda text: None) if json_output else print_line
     directory = Path(tempfile.mkdtemp(prefix="dledger-demo-"))
     keep = False
     try:
@@ -173,7 +171,7 @@ def demo(
         result["seconds"] = round(time.monotonic() - began, 2)
         if verdict.is_violation:
             keep = True
-            note(f"error: a promise was broken: {verdict}; the logs are in {directory}")
+            print_notice(f"error: a guarantee was violated: {verdict}; the logs are in {directory}")
         say_json(result)
         if verdict.is_violation:
             raise typer.Exit(ExitCode.VIOLATION)
@@ -181,7 +179,7 @@ def demo(
             raise typer.Exit(ExitCode.UNKNOWN)
     except CommandError:
         keep = True
-        note(f"the logs are in {directory}")
+        print_notice(f"the logs are in {directory}")
         raise
     finally:
         if not keep:
@@ -201,7 +199,7 @@ def _run(
     failover_ms = run.failover_ms
     tell(f"{after} leads now; writes went on {failover_ms or 0:,.0f} ms after the kill")
     for failure in run.failures[:3]:
-        note(f"not acknowledged: {failure}")
+        print_notice(f"not acknowledged: {failure}")
     tell("reading everything back ...")
     consumed = asyncio.run(_consume(cluster))
     verdict = compare(run.sent, run.acknowledged, consumed)
@@ -264,7 +262,7 @@ async def _kill_in_the_middle(
     cluster: LocalCluster, run: Run, leader: str, tell: Callable[[str], None]
 ) -> None:
     await run.half_done.wait()
-    # The acknowledgements came in one go; by now the next batches are with the leader.
+    # Acknowledgements arrive in bursts. Wait until the next batches have reached the leader.
     await asyncio.sleep(_KILL_DELAY_S)
     count = run.acknowledged_count
     run.killed_at = time.monotonic()
@@ -273,7 +271,7 @@ async def _kill_in_the_middle(
 
 
 async def _consume(cluster: LocalCluster) -> dict[int, list[int]]:
-    """Reads every queue from its beginning until its end."""
+    """Read every queue from beginning to end."""
     from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 
     found: dict[int, list[int]] = {}

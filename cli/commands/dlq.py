@@ -11,7 +11,7 @@ import typer
 
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import note, say, say_json, say_table
+from cli.output import print_line, print_notice, say_json, say_table
 from cli.runner import ask, require_group
 from cli.streams.json_output import message_to_json
 from dledger.codes import DEAD_LETTER_PREFIX
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
 
-app = typer.Typer(help="Show dead letters and send them again.", no_args_is_help=True)
+app = typer.Typer(help="Show and replay dead letters.", no_args_is_help=True)
 
-# Replayed messages between two commits of the place: what an interruption may repeat.
+# Messages between commits of the replay offset. An interruption can duplicate this many.
 _COMMIT_EVERY = 20
 
-GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="Consumer group.")]
+GroupArgument = Annotated[str, typer.Argument(metavar="CONSUMER_GROUP", help="Consumer group.")]
 
 
 @app.command("list")
 def list_(nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
-    """List the groups that have dead letters, and how many were not replayed."""
+    """List the consumer groups with dead letters, and how many were not replayed."""
 
     async def question(admin: AsyncAdmin) -> list[DeadLetterQueue]:
         letters = admin.dead_letters()
@@ -56,14 +56,16 @@ def list_(nameserver: NameserverOption = None, json_output: JsonOption = False) 
 @app.command("show")
 def show(
     group: GroupArgument,
-    count: Annotated[int, typer.Option("--count", min=1, help="At most this many.")] = 100,
+    count: Annotated[
+        int, typer.Option("--count", min=1, help=("Maximum number of dead letters to show."))
+    ] = 100,
     waiting: Annotated[
-        bool, typer.Option("--waiting", help="Only those that were not replayed.")
+        bool, typer.Option("--waiting", help="Show only dead letters that were not replayed.")
     ] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Show a group's dead letters, oldest first, with origin and reason."""
+    """Show a consumer group's dead letters, oldest first, with origin and reason."""
 
     async def question(admin: AsyncAdmin) -> list[DeadLetter]:
         dead = admin.dead_letters()
@@ -78,7 +80,7 @@ def show(
     letters = ask(nameserver, question)
     if len(letters) > count:
         letters.pop()
-        note(f"there are more than {count}: use --count")
+        print_notice(f"there are more than {count}: use --count")
     if json_output:
         say_json([_letter_to_json(letter) for letter in letters])
         return
@@ -101,7 +103,7 @@ def show(
 
 @dataclass(frozen=True)
 class ReplayJob:
-    """What to replay and how."""
+    """The parameters of `dledger dlq replay`."""
 
     group: str
     target: str
@@ -120,25 +122,32 @@ def replay(
         typer.Option(
             "--to",
             metavar="group|topic",
-            help="group: only this group gets them again. topic: all groups of the original topic.",
+            help=(
+                "group: redeliver to this consumer group only. topic: send to the "
+                "original topic, for all its consumer groups."
+            ),
         ),
     ] = "group",
-    rate: Annotated[float, typer.Option("--rate", min=0.01, help="Messages a second.")] = 100.0,
-    count: Annotated[int | None, typer.Option("--count", min=1, help="At most this many.")] = None,
-    message_id: Annotated[str | None, typer.Option("--id", help="Only this message.")] = None,
+    rate: Annotated[float, typer.Option("--rate", min=0.01, help="Messages per second.")] = 100.0,
+    count: Annotated[
+        int | None,
+        typer.Option("--count", min=1, help=("Maximum number of dead letters to replay.")),
+    ] = None,
+    message_id: Annotated[
+        str | None, typer.Option("--id", help=("Replay only the message with this ID."))
+    ] = None,
     everything: Annotated[
         bool, typer.Option("--all", help="Include messages that were already replayed.")
     ] = False,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only say what would be sent.")
+        bool, typer.Option("--dry-run", help="List the messages without sending them.")
     ] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Send dead letters again, oldest first.
+    """Replay dead letters, oldest first.
 
-    They also stay among the dead letters. After an interruption, up to 20 may
-    be sent twice.
+    They also remain in the dead-letter queue. After an interruption, up to 20 may be sent twice.
     """
     if to not in ("group", "topic"):
         raise UsageError(f"--to must be group or topic, not {to}")
@@ -158,12 +167,14 @@ def replay(
         for letter in letters:
             target = f"group {group}" if to == "group" else f"topic {letter.original_topic}"
             what = escape_line(f"{letter.message.message_id} of {letter.original_topic}")
-            say(f"would send {what} to {target}")
-    say(f"{'would replay' if dry_run else 'replayed'} {len(letters):,} dead letters of {group}")
+            print_line(f"would send {what} to {target}")
+    print_line(
+        f"{'would replay' if dry_run else 'replayed'} {len(letters):,} dead letters of {group}"
+    )
 
 
 async def replay_letters(admin: AsyncAdmin, job: ReplayJob) -> list[DeadLetter]:
-    """Sends dead letters again, or finds out which would be; returns these."""
+    """Replay dead letters and return them. A dry run only selects them."""
     from dledger.client.admin.dead_letters import ReplayTarget
 
     dead = admin.dead_letters()
@@ -171,7 +182,7 @@ async def replay_letters(admin: AsyncAdmin, job: ReplayJob) -> list[DeadLetter]:
     loop = asyncio.get_running_loop()
     begun = loop.time()
     for queue in await _queues(admin, dead, job.group):
-        # A single message says nothing about those before it.
+        # Replaying a single message must not mark the earlier ones as replayed.
         keeps_place = not job.dry_run and job.message_id is None
         replayed = noted = queue.replayed or 0
         start = 0 if job.everything or job.message_id else replayed
@@ -205,8 +216,8 @@ async def replay_letters(admin: AsyncAdmin, job: ReplayJob) -> list[DeadLetter]:
 async def _queues(admin: AsyncAdmin, dead: DeadLetters, group: str) -> list[DeadLetterQueue]:
     queues = await dead.queues(group)
     if not queues:
-        await require_group(admin, group)  # those of a deleted group can still be read
-        note(f"group {group} has no dead letters")
+        await require_group(admin, group)  # a deleted group's dead letters remain readable
+        print_notice(f"consumer group {group} has no dead letters")
     return queues
 
 

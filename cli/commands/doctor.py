@@ -1,4 +1,4 @@
-"""`dledger doctor`: looks at everything and says what is wrong."""
+"""`dledger doctor`: health checks of a whole cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cli.options import (
     local_plan,
     nameserver_list,
 )
-from cli.output import say, say_json, say_table
+from cli.output import print_line, say_json, say_table
 
 if TYPE_CHECKING:
     from cli.diagnosis.collection import Examination
@@ -33,8 +33,8 @@ def doctor(
 ) -> None:
     """Check nameservers, leaders, replicas, disks, clocks, versions, settings and subscriptions.
 
-    Exit code 0: healthy; 4: something is wrong; 1: no nameserver answers, or your user may not look
-    at any replica.
+    Exit code 0: healthy; 4: a problem was found; 1: no nameserver responds, or your user may not
+    inspect any replica.
     """
     addresses = nameserver_list(nameserver, data)
     layout = local_plan(nameserver, data)
@@ -58,7 +58,7 @@ def doctor(
     else:
         rows = [[_SHOWN[f.level], f.check, f.text] for f in findings]
         say_table(["", "check", "finding"], rows)
-        say(_verdict(findings))
+        print_line(_verdict(findings))
     if worst(findings) is Level.PROBLEM:
         raise typer.Exit(ExitCode.VIOLATION)
 

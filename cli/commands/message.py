@@ -1,11 +1,4 @@
-"""`dledger message get|query`.
-
-`dledger message explain`: where a message is and what became of it.
-
-`dledger message trace`: who sent a message, who consumed it, and how long that took.
-
-`dledger message waiting`: what nobody can consume yet.
-"""
+"""`dledger message get|query|explain|trace|waiting`."""
 
 from __future__ import annotations
 
@@ -18,7 +11,7 @@ import typer
 
 from cli.diagnosis.reasons import Reasons, moment
 from cli.options import JsonOption, NameserverOption
-from cli.output import say, say_body, say_json, say_table
+from cli.output import print_line, say_body, say_json, say_table
 from cli.runner import ask
 from cli.streams.json_output import message_to_json
 from dledger.errors import NotFoundError, RouteNotFoundError
@@ -40,14 +33,17 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.message import ReceivedMessage
 
-app = typer.Typer(help="Find messages and explain what became of them.", no_args_is_help=True)
+app = typer.Typer(help="Find messages and explain their delivery.", no_args_is_help=True)
 
 
 @app.command("get")
 def get(
-    message_id: Annotated[str, typer.Argument(metavar="ID", help="Offset id or unique key.")],
+    message_id: Annotated[
+        str, typer.Argument(metavar="ID", help=("The message's offset ID or unique key."))
+    ],
     topic: Annotated[
-        str | None, typer.Option("--topic", help="Its topic; a unique key needs it.")
+        str | None,
+        typer.Option("--topic", help=("The message's topic; required with a unique key.")),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
@@ -57,13 +53,13 @@ def get(
     async def question(admin: AsyncAdmin) -> ReceivedMessage:
         return await admin.message(message_id, topic)
 
-    message = ask(nameserver, question, needs=())  # either it is found or not
+    message = ask(nameserver, question, needs=())  # other broker groups are irrelevant once found
     if json_output:
         say_json(message_to_json(message))
         return
     for name, value in _facts(message).items():
-        say(f"{escape_line(name):<18} {escape_line(str(value))}")
-    say("")
+        print_line(f"{escape_line(name):<18} {escape_line(str(value))}")
+    print_line("")
     say_body(message.body)
 
 
@@ -74,9 +70,14 @@ def query(
         str, typer.Option("--key", help="One of the keys that the message was sent with.")
     ],
     unique: Annotated[
-        bool, typer.Option("--unique", help="The key is a unique key: find all copies of one send.")
+        bool,
+        typer.Option(
+            "--unique", help=("Treat --key as a unique key and find all copies of that send.")
+        ),
     ] = False,
-    count: Annotated[int, typer.Option("--count", min=1, max=1000, help="At most this many.")] = 64,
+    count: Annotated[
+        int, typer.Option("--count", min=1, max=1000, help=("Maximum number of messages to show."))
+    ] = 64,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -127,16 +128,20 @@ def _time(timestamp_ms: int) -> str:
     return moment.isoformat(sep=" ", timespec="milliseconds")
 
 
-Topic = Annotated[str | None, typer.Option("--topic", help="Its topic; a unique key needs it.")]
+Topic = Annotated[
+    str | None, typer.Option("--topic", help=("The message's topic; required with a unique key."))
+]
 
 
 def explain(
-    message_id: Annotated[str, typer.Argument(metavar="ID", help="Offset id or unique key.")],
+    message_id: Annotated[
+        str, typer.Argument(metavar="ID", help=("The message's offset ID or unique key."))
+    ],
     topic: Topic = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Show which replicas hold a message and what each consumer group did with it."""
+    """Show which replicas store a message and its state in each consumer group."""
 
     async def question(admin: AsyncAdmin) -> tuple[Explanation, dict[str, str]]:
         explained = await admin.inspector().explain(message_id, topic)
@@ -152,11 +157,11 @@ def explain(
         say_json(_to_json(found, became))
         return
     message = found.message
-    say(f"message      {escape_line(message.message_id)}")
-    say(f"queue        {message.topic} {message.broker_name} {message.queue_id}")
-    say(f"offset       {message.queue_offset}  (physical {message.physical_offset})")
+    print_line(f"message      {escape_line(message.message_id)}")
+    print_line(f"queue        {message.topic} {message.broker_name} {message.queue_id}")
+    print_line(f"offset       {message.queue_offset}  (physical {message.physical_offset})")
     entry = "unknown" if found.index is None else f"{found.index} of term {found.term}"
-    say(f"log entry    {entry}")
+    print_line(f"log entry    {entry}")
     say_table(
         ["replica", "address", "role", "holds it"],
         [
@@ -170,7 +175,7 @@ def explain(
         ],
     )
     if not found.groups:
-        say("no consumer group consumes the topic")
+        print_line("no consumer group consumes the topic")
         return
     say_table(
         ["group", "is at", "passed it", "retries", "dead letters", "what became of it"],
@@ -247,7 +252,7 @@ def trace(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Show what clients recorded about a message, if they trace."""
+    """Show the trace of a message, if its clients have tracing enabled."""
     from dledger.message.trace import TRACE_TOPIC, decode_trace
 
     where = topic or TRACE_TOPIC
@@ -283,11 +288,11 @@ def trace(
 
 
 def story(message_id: str, records: Iterable[Record]) -> list[dict[str, Any]]:
-    """Returns what happened to a message in order of time; pairs begin and end of a delivery.
+    """Return a message's trace events in time order, one per send or delivery.
 
     Args:
-        message_id: Its id, or one of its keys.
-        records: Traces, in any order, of other messages too; a record that came twice counts once.
+        message_id: The message's ID or one of its keys.
+        records: Trace records in any order. Duplicates and other messages are ignored.
     """
     from dledger.message.trace import Delivered, Delivering, Published
 
@@ -316,7 +321,7 @@ def _sent(record: Published) -> dict[str, Any]:
 
 
 def _consumed(begin: Delivering | None, end: Delivered | None) -> dict[str, Any]:
-    """Returns one delivery; without an end it is still under way, or its client has gone."""
+    """Return one delivery. Without `end`, it is still in flight or its client has exited."""
     either = begin or end
     return {
         "what": "consumed" if end is not None else "handed out",
@@ -336,8 +341,11 @@ def _trace_time(timestamp_ms: int) -> str:
 
 
 def waiting(
-    topic: Annotated[str, typer.Option("--topic", help="Only those that go to this topic.")] = "",
-    count: Annotated[int, typer.Option("--count", min=1, max=1000, help="At most so many.")] = 100,
+    topic: Annotated[str, typer.Option("--topic", help="Show only messages for this topic.")] = "",
+    count: Annotated[
+        int,
+        typer.Option("--count", min=1, max=1000, help=("Maximum number of messages of each kind.")),
+    ] = 100,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:

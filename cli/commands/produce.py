@@ -1,4 +1,4 @@
-"""`dledger produce`: one message a line, in order per queue, through fail-overs."""
+"""`dledger produce`: sends one message per line, in order per queue, across failovers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import typer
 
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
-from cli.output import is_interactive, note, say, say_json
+from cli.output import is_interactive, print_line, print_notice, say_json
 from cli.streams.input import Input, LineSplitter, open_input
 from cli.streams.message_parser import Form
 from cli.streams.send_report import INTERRUPTED, ProduceCounts
@@ -25,22 +25,22 @@ if TYPE_CHECKING:
     from dledger.client.producer.producer import AsyncProducer
 
 PRODUCER_GROUP = "dledger-cli"
-_JSON_GROWTH = 7  # bytes in an object for one of a body, at most
+_JSON_GROWTH = 7  # maximum bytes of JSON per byte of body
 _PROGRESS_S = 0.2
 
 
 @dataclass(kw_only=True)
 class ProduceJob:
-    """What to send, and how.
+    """The parameters of `dledger produce`.
 
     Attributes:
-        form: What a line stands for.
-        queue: Send everything to the queue of this id.
-        priority: Of every message, in a topic with priorities.
-        is_whole: All of the input is one message.
-        batch: Most messages in one request.
-        timeout_s: How long a message is tried, all retries included.
-        keep_going: Read on after a message was given up.
+        form: The parser that turns a line into a message.
+        queue: Send all messages to the queue with this ID.
+        priority: The priority of every message, in a topic with priorities.
+        is_whole: Send the entire input as one message.
+        batch: The maximum number of messages per request.
+        timeout_s: The send timeout of a message, including retries.
+        keep_going: Continue reading after a send has failed.
     """
 
     form: Form
@@ -82,15 +82,18 @@ Format = Annotated[
     str,
     typer.Option(
         "--format",
-        help="raw: each line is a body; json: as `consume --format json` prints them.",
+        help=(
+            "Input format: raw (each line is a body) or json (as printed by `consume "
+            "--format json`)."
+        ),
     ),
 ]
 Whole = Annotated[bool, typer.Option("--whole", help="Send the whole input as one message.")]
 Batch = Annotated[
-    int, typer.Option("--batch", min=1, max=10_000, help="Most messages in one request.")
+    int, typer.Option("--batch", min=1, max=10_000, help="Maximum messages per request.")
 ]
 Timeout = Annotated[
-    float, typer.Option("--timeout", min=0.1, help="How many seconds to try to send a message.")
+    float, typer.Option("--timeout", min=0.1, help="Send timeout in seconds, including retries.")
 ]
 KeepGoing = Annotated[
     bool, typer.Option("--keep-going", help="Continue after a message could not be sent.")
@@ -99,7 +102,9 @@ KeepGoing = Annotated[
 
 def produce(
     topic: Annotated[str, typer.Argument(metavar="TOPIC")],
-    file: Annotated[str, typer.Argument(metavar="[FILE|-]", help="- reads standard input.")] = "-",
+    file: Annotated[
+        str, typer.Argument(metavar="[FILE|-]", help=("Input file, or - for standard input."))
+    ] = "-",
     queue: Queue = None,
     shard_key: ShardKey = None,
     tag: Annotated[str, typer.Option("--tag", help="Tag of every message.")] = "",
@@ -117,9 +122,10 @@ def produce(
 ) -> None:
     """Send each line of a file or of standard input as a message.
 
-    At the end it prints how many messages were acknowledged (on the disks of a majority), failed
-    (certainly not stored) and unknown. Exit code 0: all acknowledged; 1: some failed; 3: some
-    unknown. After Ctrl-C or SIGTERM it still sends what it has read; a second one ends it at once.
+    At the end it prints how many messages were acknowledged (stored by a majority), failed
+    (definitely not stored) and unknown. Exit code 0: all acknowledged; 1: some failed; 3: some
+    unknown. After Ctrl-C or SIGTERM it still sends the lines it has read; a second signal exits
+    immediately.
     """
     if sum(place is not None for place in (queue, shard_key, priority)) > 1:
         raise UsageError("give one of --queue, --shard-key and --priority")
@@ -151,9 +157,9 @@ def produce(
         if json_output:
             say_json({"topic": topic, **counts.to_json()})
         else:
-            say(counts.to_text())
+            print_line(counts.to_text())
         if counts.first_error:
-            note(f"error: {counts.first_error}")
+            print_notice(f"error: {counts.first_error}")
         if counts.exit_code == INTERRUPTED:
             ending.leave()
     if counts.exit_code:
@@ -161,7 +167,7 @@ def produce(
 
 
 def _check_topic(name: str) -> None:
-    """Refuses a topic name that no message can have, before any input is read."""
+    """Reject an invalid topic name before any input is read."""
     from dledger.message import validate_topic
 
     try:
@@ -180,10 +186,10 @@ def _property(text: str) -> tuple[str, str]:
 async def run_produce(
     job: ProduceJob, source: BinaryIO, counts: ProduceCounts, ending: Ending
 ) -> None:
-    """Sends every line of a stream and waits for the outcome of each.
+    """Send every line of a stream and wait for all outcomes.
 
     Raises:
-        DLedgerError: The producer could not be set up. Nothing was sent.
+        DLedgerError: The producer could not be started. Nothing was sent.
     """
     from dledger.client.config import ProducerConfig
     from dledger.client.producer.producer import AsyncProducer
@@ -211,10 +217,10 @@ async def send_lines(
     counts: ProduceCounts,
     stopping: asyncio.Event,
 ) -> None:
-    """Sends lines until the input ends, a message is given up, or it is to stop.
+    """Send lines until the input ends, a send fails, or `stopping` is set.
 
-    In the last case what has been taken from the input is sent, with the rest of a line that was
-    begun: if the input is a pipe, it is nowhere else.
+    When stopping, the lines already read are still sent and a partial line is completed, because
+    data read from a pipe cannot be read again.
     """
     limit = MESSAGE_BODY_BYTES_MAX
     splitter = LineSplitter(limit * _JSON_GROWTH if job.form.is_json else limit, job.is_whole)
@@ -237,7 +243,7 @@ async def send_lines(
             lines = splitter.feed(data) if data else splitter.finish()
             if not await _send_all(job, producer, counts, lines):
                 return
-    except CommandError as error:  # what has been read is still sent
+    except CommandError as error:  # lines already read are still sent
         counts.first_error = counts.first_error or str(error)
         counts.input_left = True
     finally:
@@ -253,7 +259,7 @@ async def _stop(reader: Input, stopping: asyncio.Event) -> None:
 async def _send_all(
     job: ProduceJob, producer: AsyncProducer, counts: ProduceCounts, lines: list[bytes | None]
 ) -> bool:
-    """Sends lines; returns whether to go on after them."""
+    """Send lines and return whether to continue reading."""
     counts.taken = len(lines)
     for line in lines:
         await producer.wait_room()

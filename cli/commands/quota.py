@@ -11,7 +11,7 @@ from broker.runtime.client_registry import GUARD, REFUSE, WARN
 from broker.runtime.quotas import BYTES, MESSAGES, parse_quotas
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import say, say_json
+from cli.output import print_line, say_json
 from cli.runner import ask, require_group
 from dledger.errors import InvalidParameterError
 
@@ -20,9 +20,11 @@ if TYPE_CHECKING:
 
 OFF = "off"
 Messages = Annotated[
-    str | None, typer.Option("--messages", metavar="N|off", help="Messages a second.")
+    str | None, typer.Option("--messages", metavar="N|off", help="Limit in messages per second.")
 ]
-Bytes = Annotated[str | None, typer.Option("--bytes", metavar="N|off", help="Bytes a second.")]
+Bytes = Annotated[
+    str | None, typer.Option("--bytes", metavar="N|off", help=("Limit in bytes per second."))
+]
 Group = Annotated[str, typer.Option("--group", help="Consumer group.")]
 
 
@@ -33,7 +35,7 @@ def topic_quota(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Limit or show how much may be sent to a topic per second, in each broker group."""
+    """Set or show a topic's send quota, which applies in each broker group."""
     changes = _changes(messages, size)
 
     async def question(admin: AsyncAdmin) -> dict[str, Mapping[str, str]]:
@@ -52,7 +54,7 @@ def group_quota(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Limit or show how much a consumer group may read per second from each replica."""
+    """Set or show a consumer group's read quota, which applies on each replica."""
     changes = _changes(messages, size)
 
     async def question(admin: AsyncAdmin) -> dict[str, Mapping[str, str]]:
@@ -67,14 +69,17 @@ def group_guard(
     group: Group,
     mode: Annotated[
         str | None,
-        typer.Argument(metavar="[warn|refuse]", help="What to do with members that differ."),
+        typer.Argument(
+            metavar="[warn|refuse]",
+            help=("How to treat a member whose subscriptions differ from the others'."),
+        ),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Set or show whether a group refuses members whose subscriptions differ."""
+    """Set or show whether a consumer group rejects members with different subscriptions."""
     if mode not in (None, WARN, REFUSE):
-        raise UsageError(f"must be {WARN} or {REFUSE}, not {mode}")
+        raise UsageError(f"the mode must be {WARN} or {REFUSE}, not {mode}")
 
     async def question(admin: AsyncAdmin) -> str:
         if mode is not None:
@@ -85,7 +90,7 @@ def group_guard(
     if json_output:
         say_json({"group": group, "guard": found})
     else:
-        say(f"{group}: {found}")
+        print_line(f"{group}: {found}")
 
 
 # --- private ------------------------------------------------------------------------------------
@@ -118,4 +123,4 @@ def _say(found: Mapping[str, Mapping[str, str]], json_output: bool) -> None:
         return
     for place, quotas in shown.items():
         parts = [f"{value:,g} {name.replace('_', ' ')}" for name, value in quotas.items() if value]
-        say(f"{place}: {', '.join(parts) or 'no quota'}")
+        print_line(f"{place}: {', '.join(parts) or 'no quota'}")

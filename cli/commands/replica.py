@@ -1,4 +1,4 @@
-"""`dledger replica rebuild|wait`: a replica starts anew; one can be counted on again."""
+"""`dledger replica rebuild|wait`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cli.options import (
     nameservers,
     trusted_replica,
 )
-from cli.output import note, say, say_json
+from cli.output import print_line, print_notice, say_json
 from dledger.config import expand_path
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 app = typer.Typer(help="Rebuild a replica, or wait until it is up to date.", no_args_is_help=True)
 
 CatchUp = Annotated[
-    float, typer.Option("--timeout", help="Seconds to wait until it has caught up.")
+    float, typer.Option("--timeout", help="Seconds to wait for the replica to catch up.")
 ]
 
 
@@ -45,7 +45,10 @@ def rebuild(
         str | None,
         typer.Argument(
             metavar="[REPLICA]",
-            help="E.g. broker-a-1; with a plan by default the only one of this host.",
+            help=(
+                "The replica, e.g. broker-a-1. Default with a cluster plan: the only one "
+                "on this host."
+            ),
         ),
     ] = None,
     config: Annotated[
@@ -54,7 +57,7 @@ def rebuild(
             "--config",
             metavar="FILE",
             parser=expand_path,
-            help="Or another replica's broker.toml.",
+            help="The broker.toml of the replica to rebuild, instead of REPLICA.",
         ),
     ] = None,
     cluster: PlanOption = None,
@@ -63,20 +66,22 @@ def rebuild(
         bool,
         typer.Option(
             "--prepare",
-            help="Only prepare its data directory, in a plan whose processes others start, such as "
-            "Kubernetes.",
+            help=(
+                "Only prepare the data directory. For a cluster plan whose processes are "
+                "started externally, as by Kubernetes."
+            ),
         ),
     ] = False,
     nameserver: NameserverOption = None,
     timeout: CatchUp = 600.0,
     json_output: JsonOption = False,
 ) -> None:
-    """Rebuild a replica whose data is damaged or lost from the others.
+    """Rebuild a replica with damaged or lost data from the other replicas.
 
-    It is removed from its group, its data is moved aside, and it joins as somebody new: it gets
-    everything from the leader and then votes again. The others must have a majority without it. Its
-    process is stopped and started too, whether `dledger up`, systemd or `dledger cluster start`
-    runs it; with --config or --prepare stop it before and start it afterwards.
+    The replica is removed from its broker group and its data is moved aside. It rejoins as a new
+    member, copies everything from the leader, and then votes again. The other replicas must form a
+    majority without it. Its process is stopped and started for you under `dledger up`, systemd or
+    `dledger cluster start`. With --config or --prepare, stop and start it yourself.
     """
     if prepare:
         if config is not None:
@@ -92,23 +97,26 @@ def rebuild(
         from cli.cluster.plan_host import join_planned
 
         path, plan = load(cluster)
-        replica = join_planned(path, plan, replica, timeout_s=timeout, say=note)
+        replica = join_planned(path, plan, replica, timeout_s=timeout, report=print_notice)
     elif replica is None:
         raise UsageError("name a replica of `dledger up`, or a file with --config")
     else:
         from cli.cluster.membership import LocalMembers
 
-        LocalMembers(LocalCluster(check_data(data)), note).rebuild(replica, timeout)
+        LocalMembers(LocalCluster(check_data(data)), print_notice).rebuild(replica, timeout)
     if json_output:
         say_json({"replica": replica, "rebuilt": True})
     else:
-        say(f"{replica} was rebuilt")
+        print_line(f"{replica} was rebuilt")
 
 
 @app.command("wait")
 def wait(
     replica: Annotated[
-        str | None, typer.Argument(metavar="[REPLICA]", help="Default: all of this host.")
+        str | None,
+        typer.Argument(
+            metavar="[REPLICA]", help=("The replica to wait for. Default: all on this host.")
+        ),
     ] = None,
     cluster: PlanOption = None,
     data: DataOption = DEFAULT_DATA,
@@ -117,23 +125,24 @@ def wait(
 ) -> None:
     """Wait until this host's replicas are up to date, before you restart the next host.
 
-    Then each one votes and has applied everything that was committed when this was called.
+    A replica is up to date when it is a voter and has applied everything committed before this
+    command started.
     """
     from cli.cluster.readiness import wait_ready
 
     places = [each for each in _places_here(cluster, data) if replica in (None, each.id)]
     if not places:
-        raise UsageError(f"no replica {replica or ''} lives on this host".replace("  ", " "))
-    wait_ready(places, timeout, note)
+        raise UsageError(f"no replica {replica or ''} is on this host".replace("  ", " "))
+    wait_ready(places, timeout, print_notice)
     names = [place.id for place in places]
     if json_output:
         say_json({"ready": names})
     else:
-        say(f"ready: {', '.join(names)}")
+        print_line(f"ready: {', '.join(names)}")
 
 
 def _places_here(cluster: Path | None, data: Path) -> list[ReplicaQuestion]:
-    """Returns the replicas of this host, of `dledger up` or of a plan."""
+    """Return this host's replicas, from a local cluster or a cluster plan."""
     layout = None if cluster is not None else load_layout(data)
     if layout is not None:
         return questions(layout)
@@ -148,24 +157,24 @@ def _places_here(cluster: Path | None, data: Path) -> list[ReplicaQuestion]:
 def rejoin(
     config: Path, nameserver: str | None, *, json_output: bool, group: str | None = None
 ) -> None:
-    """Prepares the directory of a replica with a `broker.toml` of its own to join its group.
+    """Prepare a replica that has its own `broker.toml` to join its broker group.
 
     Args:
-        config: The file.
-        nameserver: The option as given; by default those in the file.
-        json_output: How to say that it is done.
-        group: The group that the file must name.
+        config: The replica's `broker.toml`.
+        nameserver: The value of `--nameserver`. Default: the nameservers in the file.
+        json_output: Whether to print the result as JSON.
+        group: If given, the broker group that the file must name.
 
     Raises:
-        UsageError: The file is of another group, or it is not certain which directory it means.
-        ConfigError: The file is wrong.
-        CommandError: The replica runs.
+        UsageError: The file names another broker group, or its data directory is ambiguous.
+        ConfigError: The file is invalid.
+        CommandError: The replica is running.
     """
     from broker.config import load_broker_config
 
     settings = load_broker_config(config)
     if group not in (None, settings.broker_name):
-        raise UsageError(f"{config} is of the group {settings.broker_name}, not of {group}")
+        raise UsageError(f"{config} belongs to broker group {settings.broker_name}, not to {group}")
     start = f"start it: dledger broker start --config {config}"
     _join_again(settings, str(config), start, nameserver, json_output=json_output)
 
@@ -173,7 +182,7 @@ def rejoin(
 def _prepare(
     cluster: Path | None, replica: str | None, nameserver: str | None, *, json_output: bool
 ) -> None:
-    """Does the same for a replica of a plan."""
+    """Prepare a replica of a cluster plan to join its broker group."""
     from cli.cluster.plan_host import part_here
 
     path, plan = load(cluster)
@@ -196,7 +205,7 @@ def _join_again(
         raise CommandError(f"{place.id} runs (pid {table.get('pid')}); stop it first")
     asked = nameserver or ";".join(settings.nameservers) or nameservers(None)
     with Admin(nameserver=asked) as admin:
-        members = GroupMembers(admin, settings.broker_name, note)
+        members = GroupMembers(admin, settings.broker_name, print_notice)
         is_member = members.configuration().member(place.id) is not None
         if is_member and not directory.is_absolute() and not directory.exists():
             raise UsageError(
@@ -207,4 +216,4 @@ def _join_again(
     if json_output:
         say_json({"replica": place.id, "incarnation": member.incarnation})
     else:
-        say(f"{place.id} is prepared; {start}")
+        print_line(f"{place.id} is prepared; {start}")

@@ -1,6 +1,6 @@
-"""`dledger nameserver start` and `dledger broker start`: one server process, in the foreground.
+"""`dledger nameserver start` and `dledger broker start`: one server in the foreground.
 
-The process becomes the server (exec), so that it holds nothing of the command line's libraries.
+The process execs the server, so the command line's libraries do not stay in memory.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ PlanFile = Annotated[
         "--cluster",
         metavar="FILE",
         parser=expand_path,
-        help="Take the settings from the plan of a cluster.",
+        help="Read the settings from this cluster plan.",
     ),
 ]
 LogFile = Annotated[
@@ -50,10 +50,10 @@ LogFile = Annotated[
         "--log-file",
         metavar="FILE",
         parser=expand_path,
-        help="Log to this file. At 16 MiB it is renamed to .log.1 and started again.",
+        help="Log to this file. At 16 MiB it is rotated to .log.1.",
     ),
 ]
-JsonLogOption = Annotated[bool, typer.Option("--json", help="Log one JSON object a line.")]
+JsonLogOption = Annotated[bool, typer.Option("--json", help="Log one JSON object per line.")]
 
 
 Listen = Annotated[
@@ -61,14 +61,14 @@ Listen = Annotated[
     typer.Option(
         "--listen",
         metavar="HOST:PORT",
-        help=f"Address to listen on; default: the plan's, or {DEFAULT_LISTEN}.",
+        help=f"Address to listen on. Default: the cluster plan's, or {DEFAULT_LISTEN}.",
     ),
 ]
 ExpirySeconds = Annotated[
     float,
     typer.Option(
         "--expiry-seconds",
-        help="Forget brokers that were silent for this long; by default 2 minutes.",
+        help="Unregister brokers that have been silent for this many seconds.",
     ),
 ]
 NameserverStartData = Annotated[
@@ -77,17 +77,21 @@ NameserverStartData = Annotated[
         "--data",
         metavar="DIR",
         parser=expand_path,
-        help="Directory for the key-value configuration; default: the plan's, or in memory.",
+        help=(
+            "Directory for the key-value configuration. Default: the cluster plan's, or "
+            "memory only."
+        ),
     ),
 ]
 Name = Annotated[
     str | None,
-    typer.Option("--name", help="Which nameserver of the plan; default: this host's."),
+    typer.Option("--name", help="With --cluster: the nameserver to run. Default: this host's."),
 ]
 Tls = Annotated[
     Literal["disabled", "permissive", "enforcing"] | None,
     typer.Option(
-        "--tls", help="disabled, permissive (default) or enforcing, as tls.mode of brokers."
+        "--tls",
+        help=("TLS mode: disabled, permissive (default) or enforcing, like a broker's tls.mode."),
     ),
 ]
 Certificate = Annotated[
@@ -105,7 +109,7 @@ Key = Annotated[
         "--tls-key",
         metavar="FILE",
         parser=expand_path,
-        help="PEM file with the key, if it is not in the same file.",
+        help="PEM file with the server's key, if it is not in --tls-certificate.",
     ),
 ]
 Ca = Annotated[
@@ -114,7 +118,7 @@ Ca = Annotated[
         "--tls-ca",
         metavar="FILE",
         parser=expand_path,
-        help="PEM file with the authorities of brokers and clients.",
+        help="PEM file with the CAs of brokers and clients.",
     ),
 ]
 Credentials = Annotated[
@@ -123,24 +127,32 @@ Credentials = Annotated[
         "--credentials",
         metavar="FILE",
         parser=expand_path,
-        help="File of the cluster's own user, who alone may then change anything; with --access "
-        "reads or report, users with the right to it may, too.",
+        help=(
+            "Credentials file of the cluster's internal user. Only that user may then "
+            "make changes. With --access reads or report, so may users with the required "
+            "permission."
+        ),
     ),
 ]
 ClientCertificates = Annotated[
     Literal["none", "optional", "required"] | None,
     typer.Option(
         "--tls-client-certificates",
-        help="none (default), optional or required: whether clients that use TLS may or must show "
-        "a certificate of --tls-ca.",
+        help=(
+            "Whether TLS clients present a certificate signed by --tls-ca: none "
+            "(default), optional or required."
+        ),
     ),
 ]
 Access = Annotated[
     Literal["changes", "report", "reads"] | None,
     typer.Option(
         "--access",
-        help="With --credentials: users are required for changes only (changes, the "
-        "default), also for reads (reads), or for reads not yet, only logged (report).",
+        help=(
+            "With --credentials, the requests that need a user: changes (default), reads "
+            "(changes and reads), or report (changes; unauthorized reads are only "
+            "logged)."
+        ),
     ),
 ]
 Balancers = Annotated[
@@ -148,7 +160,7 @@ Balancers = Annotated[
     typer.Option(
         "--balancers",
         metavar="HOST,…",
-        help="Load balancers, whose connections begin with a PROXY header.",
+        help="Addresses of load balancers whose connections begin with a PROXY header.",
     ),
 ]
 
@@ -200,19 +212,21 @@ def nameserver_start(
     ):
         if value is not None:
             arguments += [option, str(value)]
-    _become("nameserver", arguments, log_file, json_log=json_output)
+    _exec_server("nameserver", arguments, log_file, json_log=json_output)
 
 
 @broker_app.command("start")
 def broker_start(
     config: Annotated[
         Path | None,
-        typer.Option("--config", metavar="FILE", parser=expand_path, help="broker.toml"),
+        typer.Option(
+            "--config", metavar="FILE", parser=expand_path, help="The replica's broker.toml."
+        ),
     ] = None,
     cluster: PlanFile = None,
     replica: Annotated[
         str | None,
-        typer.Option("--replica", help="Which replica of the plan; default: this host's."),
+        typer.Option("--replica", help="With --cluster: the replica to run. Default: this host's."),
     ] = None,
     data: Annotated[
         Path | None,
@@ -220,7 +234,7 @@ def broker_start(
             "--data",
             metavar="DIR",
             parser=expand_path,
-            help="Data directory, instead of the plan's.",
+            help="With --cluster: the replica's data directory. Default: the plan's.",
         ),
     ] = None,
     log_file: LogFile = None,
@@ -231,8 +245,10 @@ def broker_start(
         raise UsageError("name a broker.toml with --config, or a cluster's plan with --cluster")
     if config is not None:
         if replica is not None or data is not None:
-            raise UsageError("--replica and --data belong to --cluster; --config says both")
-        _become("broker", ["--config", str(config)], log_file, json_log=json_output)
+            raise UsageError(
+                "--replica and --data belong to --cluster; with --config, set them in the file"
+            )
+        _exec_server("broker", ["--config", str(config)], log_file, json_log=json_output)
     from cli.cluster.plan_host import part_here
 
     path = Path(str(cluster)).absolute()
@@ -240,10 +256,10 @@ def broker_start(
     arguments = ["--cluster", str(path), "--replica", place.id]
     if data is not None:
         arguments += ["--data", str(data)]
-    _become("broker", arguments, log_file, json_log=json_output)
+    _exec_server("broker", arguments, log_file, json_log=json_output)
 
 
-def _become(
+def _exec_server(
     module: str, arguments: list[str], log_file: Path | None, *, json_log: bool
 ) -> NoReturn:
     sys.stdout.flush()

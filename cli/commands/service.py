@@ -1,4 +1,4 @@
-"""`dledger service install|remove`: this host's part of a cluster as systemd's services."""
+"""`dledger service install|remove`: systemd services for this host's servers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cli.cluster.systemd_units import UnitSettings, has_state_directory, instanc
 from cli.commands.cluster import HostOption, HostsOption, PlanOption, load
 from cli.errors import CommandError, UsageError
 from cli.options import PLAN_PLACES, JsonOption
-from cli.output import note, say, say_json
+from cli.output import print_line, print_notice, say_json
 from dledger.config import expand_path
 from dledger.runtime.private_files import PUBLIC, make_folder, write_whole
 
@@ -37,7 +37,10 @@ Root = Annotated[
         "--root",
         metavar="DIR",
         parser=expand_path,
-        help="Install into the system below this folder, such as an image; start nothing.",
+        help=(
+            "Operate on the file system under this directory, such as an image. No "
+            "service is started or stopped."
+        ),
     ),
 ]
 
@@ -51,8 +54,10 @@ InstallUser = Annotated[
     str | None,
     typer.Option(
         "--user",
-        help="User that runs the servers, created if missing; default: as installed last, else "
-        f"{USER}.",
+        help=(
+            "User that runs the servers; created if missing. Default: the user of the "
+            f"installed units, else {USER}."
+        ),
     ),
 ]
 PrintOnly = Annotated[bool, typer.Option("--print", help="Print the units and change nothing.")]
@@ -75,10 +80,10 @@ def install(
 ) -> None:
     """Install, enable and start this host's nameserver and replicas.
 
-    The plan is copied to /etc/dledger, where other commands find the cluster's nameservers, and
-    `dledger` becomes a command of every user. Run it again after the plan or the program has
-    changed: what has changed is written, and nothing is restarted. A plan in /etc/dledger that was
-    edited since is left alone: then the command shows the difference and stops.
+    The cluster plan is copied to /etc/dledger, where other commands find the nameservers, and
+    `dledger` is put on every user's PATH. Run it again after changing the plan or upgrading
+    dledger: changed files are rewritten, and nothing is restarted. If the plan in /etc/dledger has
+    been edited, the command shows the difference and stops.
     """
     from cli.cluster.plan_host import hosts_here, planned_processes
 
@@ -86,20 +91,20 @@ def install(
     user = user or unit_user("broker", _below(root, UNIT_FOLDER)) or USER
     processes = planned_processes(plan, path, hosts_here(plan, host), plan.data_directory)
     if not processes:
-        raise UsageError(f"no process of the plan lives on {host}")
+        raise UsageError(f"the plan has no process on {host}")
     program = _program()
     own_plan = PLAN_PLACES[-1]
     units = _units(plan, program, user)
     instances = [instance(process.module, process.name) for process in processes]
     if print_only:
         for name, text in units.items():
-            say(f"# {UNIT_FOLDER / name}\n{text}")
-        say(f"# instances: {' '.join(instances)}")
+            print_line(f"# {UNIT_FOLDER / name}\n{text}")
+        print_line(f"# instances: {' '.join(instances)}")
         return
     plan_text = path.read_text(encoding="utf-8")
     _check_whole_path(plan_text)
     for text in plan.advice():
-        note(f"warning: {text}")
+        print_notice(f"warning: {text}")
     installed = _below(root, own_plan)
     if not replace_plan:
         _check_not_edited(installed, plan_text, path)
@@ -107,7 +112,7 @@ def install(
         _check_system(program)
         _make_user(user, plan.data_directory)
         _hand_over_files(plan, user)
-        units = _units(plan, program, user)  # the data folder is there now
+        units = _units(plan, program, user)  # the data directory exists now
     _write(installed, plan_text)
     if path.resolve() != installed.resolve():
         _write(_as_installed(installed), plan_text)
@@ -123,14 +128,14 @@ def install(
     if json_output:
         say_json({"started": instances})
         return
-    say(f"started: {' '.join(instances)}")
-    say("see them with: systemctl status 'dledger-*'; their log: journalctl -u 'dledger-*'")
-    say("see the cluster with: dledger status")
+    print_line(f"started: {' '.join(instances)}")
+    print_line("see them with: systemctl status 'dledger-*'; their log: journalctl -u 'dledger-*'")
+    print_line("see the cluster with: dledger status")
 
 
 @app.command("remove")
 def remove(root: Root = None, json_output: JsonOption = False) -> None:
-    """Stop and disable this host's services and delete their units. Data and plan stay."""
+    """Stop and disable this host's services and delete their units. Data and plan are kept."""
     folder = _below(root, UNIT_FOLDER)
     wanted = folder / "multi-user.target.wants"
     instances = sorted(path.name for path in wanted.glob("dledger-*@*.service"))
@@ -145,11 +150,11 @@ def remove(root: Root = None, json_output: JsonOption = False) -> None:
     if json_output:
         say_json({"removed": instances})
     else:
-        say(f"removed: {' '.join(instances) or 'nothing was installed'}")
+        print_line(f"removed: {' '.join(instances) or 'nothing was installed'}")
 
 
 def _units(plan: ClusterPlan, program: str, user: str) -> dict[str, str]:
-    """Returns the units of this host by file name."""
+    """Return this host's unit files by name."""
     folders = [plan.config(each).data_directory for each in plan.replicas()]
     settings = UnitSettings(
         program=program,
@@ -162,7 +167,7 @@ def _units(plan: ClusterPlan, program: str, user: str) -> dict[str, str]:
 
 
 def _hand_over_files(plan: ClusterPlan, user: str) -> None:
-    """Lets the servers' user read its secrets, and write its data."""
+    """Make the service user the owner of the secrets and the data directory."""
     from cli.cluster.security_files import secret_files
 
     for secret in secret_files(plan):
@@ -175,18 +180,20 @@ def _hand_over_files(plan: ClusterPlan, user: str) -> None:
 
 
 def _check_whole_path(plan_text: str) -> None:
-    """Refuses a data directory that is another one for the services than for who reads the plan.
+    """Require an absolute `data_directory`, so that services and commands agree on it.
 
     Raises:
-        UsageError: It depends on the user or on the folder in which a process begins.
+        UsageError: The path depends on the user or the working directory.
     """
     named = tomllib.loads(plan_text).get("data_directory")
     if isinstance(named, str) and not named.strip().startswith("/"):
-        raise UsageError(f"data_directory = {named!r} must be a whole path, as /var/lib/dledger")
+        raise UsageError(
+            f"data_directory = {named!r} must be an absolute path, such as /var/lib/dledger"
+        )
 
 
 def _program() -> str:
-    """Returns the command that the services run."""
+    """Return the command that the services run."""
     beside = Path(sys.executable).parent / "dledger"
     if beside.is_file():
         return str(beside)
@@ -194,7 +201,7 @@ def _program() -> str:
 
 
 def _check_system(program: str) -> None:
-    """Refuses where the services could not be installed or would not start."""
+    """Check that services can be installed and started on this host."""
     if not is_running():
         raise CommandError(
             "systemd does not run here; use `dledger cluster start`, or --print for the units"
@@ -215,10 +222,12 @@ def _make_user(name: str, home: Path) -> None:
         pwd.getpwnam(name)
     except KeyError:
         if shutil.which("useradd") is None:
-            raise CommandError(f"there is no user {name}; make it, or take --user") from None
+            raise CommandError(
+                f"there is no user {name}; create it, or choose another with --user"
+            ) from None
         options = ["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"]
         run_tool(["useradd", *options, "--home-dir", str(home), name])
-        note(f"user {name} was created")
+        print_notice(f"user {name} was created")
 
 
 def _below(root: Path | None, path: Path) -> Path:
@@ -226,10 +235,10 @@ def _below(root: Path | None, path: Path) -> Path:
 
 
 def _check_not_edited(installed: Path, text: str, source: Path) -> None:
-    """Refuses to write over a plan that somebody has changed where it was installed.
+    """Refuse to overwrite an installed plan that was edited in place.
 
     Raises:
-        CommandError: It differs from this one, and from what came from elsewhere last.
+        CommandError: It differs both from `text` and from the last installed version.
     """
     if not installed.exists():
         return
@@ -248,17 +257,17 @@ def _check_not_edited(installed: Path, text: str, source: Path) -> None:
 
 
 def _as_installed(path: Path) -> Path:
-    """Returns where a copy is kept of a plan as it came here from elsewhere."""
+    """Return the path of the pristine copy of the last installed plan."""
     return path.with_name(f".{path.name}.installed")
 
 
 def _write(path: Path, text: str) -> None:
-    """Writes a file that the services' user and everybody else may read."""
+    """Write a world-readable file if its content differs."""
     _make_public_folder(path.parent)
     if not path.exists() or path.read_text(encoding="utf-8") != text:
         write_whole(path, text.encode(), PUBLIC)
-        note(f"{path} was written")
-    elif path.stat().st_mode & PUBLIC != PUBLIC:  # as somebody has copied it here
+        print_notice(f"{path} was written")
+    elif path.stat().st_mode & PUBLIC != PUBLIC:  # copied here with a stricter mode
         path.chmod(PUBLIC)
 
 
@@ -266,4 +275,4 @@ def _make_public_folder(path: Path) -> None:
     for level in reversed((path, *path.parents)):
         if not level.exists():
             level.mkdir()
-            level.chmod(0o755)  # root's umask may be a strict one
+            level.chmod(0o755)  # root's umask may be stricter

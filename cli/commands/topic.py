@@ -10,7 +10,7 @@ from broker.names import is_system_topic
 from cli.cluster.extend import extend
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import confirm, note, say, say_json, say_table
+from cli.output import confirm, print_line, print_notice, say_json, say_table
 from cli.runner import ask
 from dledger.client.cluster.routes import parse_order
 from dledger.errors import RemoteProtocolError
@@ -33,11 +33,17 @@ def create(
     queues: Annotated[
         int | None,
         typer.Option(
-            "--queues", min=1, max=1024, help="Queues in each broker group; 4 for a new topic."
+            "--queues",
+            min=1,
+            max=1024,
+            help=("Queues per broker group. Default for a new topic: 4."),
         ),
     ] = None,
     permission: Annotated[
-        str | None, typer.Option("--permission", help="rw, r or w; rw for a new topic.")
+        str | None,
+        typer.Option(
+            "--permission", help=("Allowed access: rw, r or w. Default for a new topic: rw.")
+        ),
     ] = None,
     priorities: Annotated[
         int | None,
@@ -45,12 +51,16 @@ def create(
             "--priorities",
             min=2,
             max=1024,
-            help="Number of priorities, from 0 on; each has a queue of its own.",
+            help="Number of priority levels, counted from 0. Each has its own queue.",
         ),
     ] = None,
     groups: Annotated[
         list[str] | None,
-        typer.Option("--broker", help="Only in this broker group; may be given several times."),
+        typer.Option(
+            "--broker-group",
+            "--broker",
+            help="Apply only to this broker group. Repeatable.",
+        ),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
@@ -77,10 +87,10 @@ def create(
         say_json({"topic": name, "groups": {group: _settings(c) for group, c in found.items()}})
     else:
         counts = sorted({config.write_queue_count for config in found.values()})
-        say(f"{name}: {' or '.join(map(str, counts))} queues in {', '.join(found)}")
+        print_line(f"{name}: {' or '.join(map(str, counts))} queues in {', '.join(found)}")
 
 
-Everything = Annotated[bool, typer.Option("--all", help="Include the brokers' own topics.")]
+Everything = Annotated[bool, typer.Option("--all", help="Include system topics.")]
 
 
 @app.command("list")
@@ -137,7 +147,7 @@ def list_(
 
 @app.command("show")
 def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
-    """Show a topic's settings and what each queue holds."""
+    """Show a topic's settings and the offset range of each queue."""
 
     async def question(
         admin: AsyncAdmin,
@@ -165,7 +175,7 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
         )
         return
     for group, config in settings.items():
-        say(
+        print_line(
             f"{name} in {group}: {config.read_queue_count} read queues, "
             f"{config.write_queue_count} write queues, {_permission(config.permission)}"
         )
@@ -182,19 +192,19 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
             for entry in bounds
         ],
     )
-    say(f"consumer groups: {', '.join(consumers) or 'none'}")
+    print_line(f"consumer groups: {', '.join(consumers) or 'none'}")
 
 
 @app.command("delete")
 def delete(
     name: Name,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
     """Delete a topic with all its messages."""
     if not yes and not confirm(f"Delete {name} with all its messages?"):
-        note(f"{name} was not deleted")
+        print_notice(f"{name} was not deleted")
         raise typer.Abort
 
     async def question(admin: AsyncAdmin) -> None:
@@ -205,27 +215,28 @@ def delete(
     if json_output:
         say_json({"topic": name, "deleted": True})
     else:
-        say(f"{name} deleted")
+        print_line(f"{name} deleted")
 
 
 @app.command("extend")
 def extend_(
-    group: Annotated[str, typer.Option("--broker", help="The new broker group.")],
+    group: Annotated[str, typer.Option("--broker-group", "--broker", help="The new broker group.")],
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[TOPIC]...", help="All by default.")
+        list[str] | None,
+        typer.Argument(metavar="[TOPIC]...", help=("Topics to extend. Default: all.")),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Create existing topics in a broker group that was added.
+    """Create existing topics in a newly added broker group.
 
-    The keys of a topic then move to other queues, unless it is an order topic.
+    A topic's shard keys then map to different queues, unless it is an order topic.
     """
     created = ask(nameserver, lambda admin: extend(admin, group, names or ()), changes=True)
     if json_output:
         say_json({"group": group, "topics": created})
     else:
-        say(f"{group}: {', '.join(created) or 'nothing was missing'}")
+        print_line(f"{group}: {', '.join(created) or 'nothing was missing'}")
 
 
 @app.command("order")
@@ -235,18 +246,23 @@ def order(
         str | None,
         typer.Option(
             "--queues",
-            metavar="GROUP:N;...",
-            help="Fix these queues: the topic becomes an order topic.",
+            metavar="BROKER_GROUP:N;...",
+            help=(
+                "Pin the topic to N queues in each named broker group, making it an order topic."
+            ),
         ),
     ] = None,
-    none: Annotated[bool, typer.Option("--none", help="Make it an ordinary topic again.")] = False,
+    none: Annotated[
+        bool, typer.Option("--none", help=("Unpin the queues, making the topic an ordinary topic."))
+    ] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Show or fix the queues among which a topic's keys are spread.
+    """Show or pin the queues that a topic's shard keys map to.
 
-    Keys then keep their queues when groups are added or down. While a group is down, messages with
-    keys of its queues cannot be sent. This has no effect on RocketMQ's 5.x clients.
+    With pinned queues, a key keeps its queue when broker groups are added or go down. While a
+    broker group is down, messages whose keys map to its queues cannot be sent. This has no effect
+    on RocketMQ's 5.x clients.
     """
     if none and queues is not None:
         raise UsageError("give --queues or --none, not both")
@@ -261,12 +277,12 @@ def order(
             await topology.set_order(name, wanted)
         return await topology.order(name)
 
-    found = ask(nameserver, question, needs=())  # nameservers keep it
+    found = ask(nameserver, question, needs=())  # stored on the nameservers
     if json_output:
         say_json({"topic": name, "order": found})
     else:
         shown = ", ".join(f"{count} of {group}" for group, count in found.items())
-        say(f"{name}: " + (f"keys go to {shown}" if found else "no order topic"))
+        print_line(f"{name}: " + (f"keys go to {shown}" if found else "no order topic"))
 
 
 def _settings(config: TopicConfig) -> dict[str, object]:

@@ -39,34 +39,45 @@ from cli.options import (
     named_plan,
     nameserver_list,
 )
-from cli.output import clear_screen, is_interactive, note, say, say_json, say_table
+from cli.output import clear_screen, is_interactive, print_line, print_notice, say_json, say_table
 from cli.shell import command_line
 from cli.web.background import ConsoleBeside, is_installed
 from dledger.tls.expiry import WARNING_DAYS
 
 _WATCH_S = 1.0
 _CHECK_S = 0.25
-_SETTLE_S = 2.0  # how long `up` waits for followers once all groups serve
+_SETTLE_S = 2.0  # how long `up` waits for followers once all broker groups are serving
 
 Groups = Annotated[
-    int | None, typer.Option("--groups", help="Broker groups, each with a leader; default 1.")
+    int | None,
+    typer.Option(
+        "--broker-groups",
+        "--groups",
+        help=("Number of broker groups, each with its own leader. Default: 1."),
+    ),
 ]
 Replicas = Annotated[
-    int | None, typer.Option("--replicas", help="Replicas of each group: 1, 3 or 5; default 3.")
+    int | None,
+    typer.Option("--replicas", help=("Replicas per broker group: 1, 3 or 5. Default: 3.")),
 ]
-Nameservers = Annotated[int | None, typer.Option("--nameservers", help="Nameservers; default 1.")]
+Nameservers = Annotated[
+    int | None, typer.Option("--nameservers", help=("Number of nameservers. Default: 1."))
+]
 PortBase = Annotated[
     int | None,
     typer.Option(
-        "--port-base", help=f"First port; the others follow it. Default: {DEFAULT_PORT_BASE}."
+        "--port-base",
+        help=(f"First of the cluster's consecutive ports. Default: {DEFAULT_PORT_BASE}."),
     ),
 ]
 Flush = Annotated[
     str | None,
     typer.Option(
         "--flush",
-        help="sync (default): acknowledge messages when a majority has synced them; async: "
-        "when they are in its page cache.",
+        help=(
+            "When to acknowledge a message: sync (default), once a majority has it on "
+            "disk; async, once a majority has it in the page cache."
+        ),
     ),
 ]
 Detach = Annotated[bool, typer.Option("--detach", help="Leave the processes running and return.")]
@@ -78,7 +89,7 @@ Grace = Annotated[
 
 UpConsole = Annotated[
     bool | None,
-    typer.Option(help="The web console beside it; by default if a person runs this."),
+    typer.Option(help="Also start the web console. Default: on in an interactive terminal."),
 ]
 
 
@@ -94,9 +105,9 @@ def up(
     timeout: Timeout = START_TIMEOUT_S,
     json_output: JsonOption = False,
 ) -> None:
-    """Start a cluster on this machine and wait until it serves.
+    """Start a cluster on this machine and wait until it is ready.
 
-    If the data directory already holds a cluster, only processes that do not run are started.
+    If the data directory already contains a cluster, only its stopped processes are started.
     """
     asked = {
         "groups": groups,
@@ -113,7 +124,7 @@ def up(
         try:
             _wait(cluster, timeout, stopping)
         except BaseException:
-            # What ran before stays; what we started is of no use.
+            # Stop only the processes that this command started.
             stop_or_kill(cluster.stop_started)
             raise
         try:
@@ -127,15 +138,15 @@ def up(
                 _start_console(cluster, beside)
             failures = cluster.failures()
             for failure in failures.values():
-                note(f"error: {failure}")
+                print_notice(f"error: {failure}")
             if detach:
                 if failures:
                     raise typer.Exit(ExitCode.FAILED)
                 return
-            note("Ctrl-C stops the cluster.")
+            print_notice("Ctrl-C stops the cluster.")
             _watch_processes(cluster, stopping)
         finally:
-            if not detach:  # whatever ends this command, a closed pipe too
+            if not detach:  # on any exit, including a broken pipe
                 tell_stopped(beside.stop(), STOP_GRACE_S)
                 tell_stopped(stop_or_kill(cluster.stop), STOP_GRACE_S)
 
@@ -143,9 +154,9 @@ def up(
 def down(
     data: DataOption = DEFAULT_DATA, grace: Grace = STOP_GRACE_S, json_output: JsonOption = False
 ) -> None:
-    """Stop a cluster that `dledger up` started. Its data stays."""
+    """Stop a cluster that `dledger up` started. Its data is kept."""
     directory = data.resolve()
-    # Its plan may have been deleted while it ran.
+    # The layout file may have been deleted while the cluster was running.
     is_lost = load_layout(directory) is None and any(servers_in(directory))
     results = ConsoleBeside(directory).stop()
     results += LocalCluster(directory, ClusterSpec() if is_lost else None).stop(grace)
@@ -155,13 +166,15 @@ def down(
 def status(
     data: DataOption = DEFAULT_DATA,
     nameserver: NameserverOption = None,
-    watch: Annotated[bool, typer.Option("--watch", help="Repeat until Ctrl-C.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")
+    ] = False,
     json_output: JsonOption = False,
 ) -> None:
     """Show every nameserver and replica: role, term, log positions.
 
-    Exits 0 if every broker group has a leader, 4 if one has none, 1 if no nameserver
-    answers and there is no plan.
+    Exit code 0: every broker group has a leader; 4: a broker group has none; 1: no nameserver
+    responds and there is no cluster plan.
     """
     try:
         while True:
@@ -185,7 +198,7 @@ def status(
 
 
 def _spec(data: Path, asked: dict[str, int], flush: str | None) -> ClusterSpec:
-    """Returns what to set up; refuses options that contradict what the directory holds."""
+    """Return the cluster spec, rejecting options that contradict an existing cluster."""
     if flush not in (None, "sync", "async"):
         raise UsageError(f"--flush must be sync or async, not {flush}")
     existing = load_layout(data.resolve())
@@ -195,7 +208,7 @@ def _spec(data: Path, asked: dict[str, int], flush: str | None) -> ClusterSpec:
     for name, value in asked.items():
         has = getattr(existing.spec, name)
         if has != value:
-            option = "--" + name.replace("_", "-")
+            option = "--broker-groups" if name == "groups" else "--" + name.replace("_", "-")
             raise UsageError(
                 f"{data} holds a cluster with {option} {has}, not {value}; omit {option} or "
                 "choose another --data"
@@ -207,10 +220,10 @@ def _spec(data: Path, asked: dict[str, int], flush: str | None) -> ClusterSpec:
 
 
 def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> None:
-    """Waits until the cluster serves, telling a person how far it is.
+    """Wait until the cluster is serving, showing progress on a terminal.
 
     Raises:
-        CommandError: It does not serve in time, or Ctrl-C came first.
+        CommandError: The timeout expired or the user pressed Ctrl-C.
     """
     spinner = None
     if is_interactive():
@@ -225,7 +238,7 @@ def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> N
             answering = sum(r.answers for group in current.groups for r in group.replicas)
             leaders = sum(group.leader is not None for group in current.groups)
             spinner.update(
-                f"{answering} replicas answer, {leaders} of {len(current.groups)} groups serve"
+                f"{answering} replicas up, {leaders} of {len(current.groups)} broker groups serving"
             )
 
     with spinner or contextlib.nullcontext():
@@ -236,32 +249,33 @@ def _say_ready(
     cluster: LocalCluster, status: ClusterStatus, started: list[str], took_s: float
 ) -> None:
     what = f"processes started: {len(started)}" if started else "everything was running"
-    say(f"ready after {took_s:.2f} s ({what}); data in {cluster.directory}")
-    say(f"nameserver  {cluster.nameserver}")
-    say(f"gRPC (5.x)  {cluster.grpc}")
+    print_line(f"ready after {took_s:.2f} s ({what}); data in {cluster.directory}")
+    print_line(f"nameserver  {cluster.nameserver}")
+    print_line(f"gRPC (5.x)  {cluster.grpc}")
     for group in status.groups:
         for replica in group.replicas:
-            say(f"{replica.id:<11} {replica.address}  {replica.role or 'down'}")
+            print_line(f"{replica.id:<11} {replica.address}  {replica.role or 'down'}")
     if cluster.nameserver != f"127.0.0.1:{DEFAULT_PORT_BASE}":
-        say(f"export DLEDGER_NAMESERVER='{cluster.nameserver}'")
+        print_line(f"export DLEDGER_NAMESERVER='{cluster.nameserver}'")
 
 
 def _start_console(cluster: LocalCluster, beside: ConsoleBeside) -> None:
-    """Starts the web console and says where it is; the cluster does without if need be."""
+    """Start the web console and print its address. A failure is reported but not fatal."""
     if not is_installed():
-        note("no web console: it needs pip install 'dledger-mq[console]'")
+        print_notice("no web console: it needs pip install 'dledger-mq[console]'")
         return
     try:
-        note(f"console     {beside.start(cluster.layout.spec.port_base)}")
+        print_notice(f"console     {beside.start(cluster.layout.spec.port_base)}")
     except CommandError as error:
-        note(f"no web console: {error}")
+        print_notice(f"no web console: {error}")
 
 
 @contextmanager
 def stop_signals(detach: bool) -> Iterator[threading.Event]:
-    """In the foreground Ctrl-C and SIGTERM ask for an orderly stop; the second Ctrl-C interrupts.
+    """Yield an event that SIGINT, SIGTERM or SIGHUP sets. A second signal interrupts.
 
-    The processes are in sessions of their own, so a Ctrl-C reaches only us.
+    No handlers are installed with `detach`. The servers run in their own sessions, so Ctrl-C
+    reaches only this process.
     """
     stopping = threading.Event()
     if detach or threading.current_thread() is not threading.main_thread():
@@ -283,22 +297,22 @@ def stop_signals(detach: bool) -> Iterator[threading.Event]:
 
 
 def _watch_processes(cluster: LocalCluster, stopping: threading.Event) -> None:
-    """Reports processes that end and those that another `up` brings back, until asked to stop."""
+    """Report processes that exit or are restarted, until `stopping` is set."""
     down_now = set(cluster.failures())
     while not stopping.wait(_CHECK_S):
         cluster.refresh()
         failures = cluster.failures()
         for name in sorted(down_now - failures.keys()):
-            note(f"{name} runs again")
+            print_notice(f"{name} runs again")
         for name in sorted(failures.keys() - down_now):
-            note(failures[name])
+            print_notice(failures[name])
             command = command_line("up", detach=True, data=str(cluster.directory))
-            note(f"start it again with: {command}")
+            print_notice(f"start it again with: {command}")
         down_now = set(failures)
 
 
 def stop_or_kill(stop: Callable[[float], list[StopResult]]) -> list[StopResult]:
-    """Stops processes in order; another Ctrl-C kills what still runs."""
+    """Stop processes gracefully. On another Ctrl-C, kill those still running."""
     try:
         return stop(STOP_GRACE_S)
     except KeyboardInterrupt:
@@ -307,26 +321,28 @@ def stop_or_kill(stop: Callable[[float], list[StopResult]]) -> list[StopResult]:
 
 
 def tell_stopped(results: list[StopResult], grace: float) -> None:
-    """Says how each process was stopped."""
+    """Report how each process was stopped."""
     for result in results:
         if result.killed:
-            note(f"{result.name} (pid {result.pid}) did not stop within {grace:g} s: killed")
+            print_notice(
+                f"{result.name} (pid {result.pid}) did not stop within {grace:g} s: killed"
+            )
         else:
-            note(f"{result.name} stopped")
+            print_notice(f"{result.name} stopped")
 
 
 def say_stopped(results: list[StopResult], grace: float, *, json_output: bool) -> None:
-    """Says at the end of a command what it has stopped."""
+    """Print the result of a stop command."""
     if json_output:
         say_json([{"process": result.name, "killed": result.killed} for result in results])
         return
     tell_stopped(results, grace)
     if not results:
-        note("nothing was running")
+        print_notice("nothing was running")
 
 
 def _ask(data: Path, nameserver: str | None) -> ClusterStatus:
-    """Asks the cluster of the data directory, or the one that a nameserver knows."""
+    """Query the cluster in the data directory, or else the one behind the nameservers."""
     if local_plan(nameserver, data) is not None:
         return LocalCluster(data).status()
     addresses = nameserver_list(nameserver, data)
@@ -383,13 +399,13 @@ def _say_status(status: ClusterStatus) -> None:
         )
         for replica in group.replicas:
             if replica.refusal:
-                note(f"{replica.id} was not checked: {replica.refusal}")
+                print_notice(f"{replica.id} was not checked: {replica.refusal}")
             days = replica.certificate_days
             if days is not None and days < WARNING_DAYS:
-                note(
-                    f"the certificate of {replica.id} expires in {days} days, and nobody can "
-                    "connect then: renew it (`dledger cert create --dir` and the folder of its "
-                    "authority)"
+                print_notice(
+                    f"the certificate of {replica.id} expires in {days} days, after "
+                    "which connections fail: renew it (`dledger cert create --dir` "
+                    "with the folder of its CA)"
                 )
 
 

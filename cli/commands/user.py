@@ -1,4 +1,4 @@
-"""`dledger user`: who may use a cluster."""
+"""`dledger user`: management of a cluster's users and their secrets."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import typer
 
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption
-from cli.output import note, say, say_json, say_table
+from cli.output import print_line, print_notice, say_json, say_table
 from cli.runner import ask
 from dledger.access.credentials import (
     Credentials,
@@ -34,7 +34,10 @@ OutOption = Annotated[
         "--out",
         metavar="FILE",
         parser=expand_path,
-        help="Write name and secret there (mode 600), for DLEDGER_CREDENTIALS; print nothing.",
+        help=(
+            "Write the user name and secret to this file (mode 600) for "
+            "DLEDGER_CREDENTIALS, instead of printing the secret."
+        ),
     ),
 ]
 SecretFileOption = Annotated[
@@ -43,7 +46,7 @@ SecretFileOption = Annotated[
         "--secret-from",
         metavar="FILE",
         parser=expand_path,
-        help="Take the secret from a credentials file; default: a new one.",
+        help="Read the secret from this credentials file. Default: generate one.",
     ),
 ]
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -51,7 +54,7 @@ _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 @app.command("list")
 def list_users(nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
-    """Show all users but the cluster's own."""
+    """List all users except the cluster's internal user."""
     users = read_users(nameserver)
     if json_output:
         say_json([user_fields(user) for user in users])
@@ -73,24 +76,26 @@ def list_users(nameserver: NameserverOption = None, json_output: JsonOption = Fa
 def show_user(
     name: Name, nameserver: NameserverOption = None, json_output: JsonOption = False
 ) -> None:
-    """Show a user and the user's rights."""
+    """Show a user and the user's permissions."""
     user = find_user(nameserver, name)
     if json_output:
         say_json(user_fields(user))
         return
-    say(
+    print_line(
         f"{user.name}: {'super' if user.is_super else 'normal'}, "
         f"{'enabled' if user.is_enabled else 'disabled'}"
     )
     if user.missing:
-        note(f"broker group {', '.join(user.missing)} knows another record of this user")
+        print_notice(f"broker group {', '.join(user.missing)} knows another record of this user")
     say_rules([user])
 
 
 @app.command("create")
 def create_user(
     name: Name,
-    is_super: Annotated[bool, typer.Option("--super", help="May do everything.")] = False,
+    is_super: Annotated[
+        bool, typer.Option("--super", help=("Create a super user, who has all permissions."))
+    ] = False,
     secret_from: SecretFileOption = None,
     out: OutOption = None,
     nameserver: NameserverOption = None,
@@ -112,14 +117,15 @@ def create_user(
 def rotate_secret(
     name: Name,
     grace: Annotated[
-        str, typer.Option(metavar="TIME", help="For how long the old secret stays valid: 30m, 2d.")
+        str,
+        typer.Option(metavar="TIME", help=("How long the old secret stays valid, e.g. 30m or 2d.")),
     ] = "1h",
     secret_from: SecretFileOption = None,
     out: OutOption = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Give a user a new secret and print it. The old one stays valid for a while."""
+    """Give a user a new secret and print it. The old secret stays valid for --grace."""
     secret, grace_ms = _secret(name, secret_from), _milliseconds(grace)
     _hand_out(
         Credentials(access_key=name, secret_key=secret),
@@ -135,10 +141,18 @@ def update_user(
     name: Name,
     is_super: Annotated[
         bool | None,
-        typer.Option("--super/--normal", help="May do everything, or only what rules allow."),
+        typer.Option(
+            "--super/--normal",
+            help=(
+                "A super user has all permissions; a normal user has only those granted by rules."
+            ),
+        ),
     ] = None,
     is_enabled: Annotated[
-        bool | None, typer.Option("--enable/--disable", help="A disabled user is refused at once.")
+        bool | None,
+        typer.Option(
+            "--enable/--disable", help=("Enable or disable the user, with immediate effect.")
+        ),
     ] = None,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
@@ -161,16 +175,16 @@ def delete_user(
         say_json({"user": name, "deleted": True})
 
 
-# --- inside ---------------------------------------------------------------------------------------
+# --- private ------------------------------------------------------------------------------------
 
 
 def read_users(nameserver: str | None) -> list[UserDescription]:
-    """Returns the users whom one may see."""
+    """Return the users that the caller may see."""
     return ask(nameserver, lambda admin: admin.users().list())
 
 
 def find_user(nameserver: str | None, name: str) -> UserDescription:
-    """Returns a user."""
+    """Return the user with this name, or raise `CommandError`."""
     for user in read_users(nameserver):
         if user.name == name:
             return user
@@ -178,7 +192,7 @@ def find_user(nameserver: str | None, name: str) -> UserDescription:
 
 
 def change(nameserver: str | None, work: Callable[[Users], Coroutine[Any, Any, None]]) -> None:
-    """Changes users in all broker groups."""
+    """Apply a change to the users in all broker groups."""
     ask(nameserver, lambda admin: work(admin.users()), changes=True)
 
 
@@ -200,13 +214,13 @@ def _hand_out(
     *,
     json_output: bool,
 ) -> None:
-    """Makes a change by which a user gets a secret, then hands that out, once."""
+    """Apply a change that sets a user's secret, then print or save the secret."""
     if out is not None and out.exists():
         raise UsageError(f"{out} exists; it may hold the secret that programs use now")
     try:
         change(nameserver, work)
     except DLedgerError as error:
-        if not error.definite:  # the secret may count, at least somewhere
+        if not error.definite:  # the secret may be in effect on some brokers
             _show(credentials, out, json_output=json_output)
         raise
     _show(credentials, out, json_output=json_output)
@@ -218,14 +232,14 @@ def _show(credentials: Credentials, out: Path | None, *, json_output: bool) -> N
         if json_output:
             say_json({"user": name, "secret_key": secret})
         else:
-            say(secret)
+            print_line(secret)
         return
     try:
         write_credentials(out, credentials)
         if json_output:
             say_json({"user": name, "file": str(out)})
     except OSError as error:
-        say(secret)  # nobody could find it again
+        print_line(secret)  # it could not be retrieved later
         raise CommandError(f"cannot write {out}: {error.strerror or error}") from error
 
 
@@ -234,12 +248,14 @@ def _milliseconds(text: str) -> int:
     if text == "0":
         return 0
     if not (number.isascii() and number.isdigit()) or unit not in _UNITS:
-        raise UsageError(f"{text!r} is not a time; write 0, 90s, 30m, 2h or 1d")
+        raise UsageError(
+            f"invalid duration {text!r}: expected a value such as 0, 90s, 30m, 2h or 1d"
+        )
     return int(number) * _UNITS[unit] * 1000
 
 
 def say_rules(users: list[UserDescription]) -> None:
-    """Prints who may do what."""
+    """Print a table of the users' rules."""
     rows = [
         [
             user.name,
@@ -255,7 +271,7 @@ def say_rules(users: list[UserDescription]) -> None:
 
 
 def user_fields(user: UserDescription) -> dict[str, object]:
-    """Returns a user for programs."""
+    """Return the JSON representation of a user."""
     return {
         "user": user.name,
         "super": user.is_super,

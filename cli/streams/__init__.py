@@ -1,1 +1,1 @@
-"""Messages as lines: how they are read from a file or a pipe, and how they are written."""
+"""Line-oriented input and output for `dledger produce` and `dledger consume`."""

@@ -1,7 +1,4 @@
-"""What a command reads: a file or standard input, until there is no more or it is to end.
-
-Splits a stream of bytes into lines with a bound on each: pure.
-"""
+"""Interruptible reading from a file or standard input, and splitting into lines."""
 
 from __future__ import annotations
 
@@ -19,15 +16,15 @@ from cli.errors import CommandError
 from dledger.config import expand_path
 
 _READ_BYTES = 256 * 1024
-_LINE_PATIENCE_S = 1.0  # for the next byte of a line
+_LINE_PATIENCE_S = 1.0  # maximum wait for the next byte of a line
 _LINE_S_MAX = 5.0
 
 
 def open_input(file: str) -> BinaryIO:
-    """Opens a file, or standard input for `-`.
+    """Open a file, or standard input for `-`.
 
     Raises:
-        CommandError: It cannot be opened.
+        CommandError: The file cannot be opened.
     """
     if file == "-":
         if sys.stdin is None:
@@ -40,11 +37,10 @@ def open_input(file: str) -> BinaryIO:
 
 
 class Input:
-    """Reads in threads: a pipe may make us wait while acknowledgements come.
+    """A reader that blocks in threads, so the event loop can process acknowledgements.
 
-    Nothing is taken from a pipe that is not returned, also when it is stopped: what is taken there
-    is nowhere else. The threads are daemons, so that a terminal on which nothing is typed does not
-    keep us from ending.
+    Every byte read from a pipe is returned, even after `stop`, because it cannot be read again. The
+    threads are daemons, so an idle terminal does not keep the process from exiting.
     """
 
     def __init__(self, source: BinaryIO) -> None:
@@ -53,17 +49,17 @@ class Input:
         self._is_stopped = False
 
     def close(self) -> None:
-        """Lets go of what it needs itself, not of the source."""
+        """Stop reading. The source stays open."""
         self.stop()
 
     def stop(self) -> None:
-        """Has a read that waits return, and all others, at once."""
+        """Make the pending `read` and all later ones return immediately."""
         if not self._is_stopped:
             self._is_stopped = True
             os.close(self._tells)
 
     async def read(self) -> bytes | None:
-        """Returns the next bytes, none at the end; or None once it is stopped.
+        """Return the next chunk, b"" at the end of the input, or None after `stop`.
 
         Raises:
             CommandError: The source cannot be read.
@@ -73,9 +69,9 @@ class Input:
         return await _in_thread(self._read)
 
     async def rest_of_line(self) -> bytes | None:
-        """Returns what is left of a line that was begun, with its newline, and not a byte more.
+        """Read the rest of the current line, up to and including its newline.
 
-        None if it does not come soon. Whatever was read of it then is dropped with the line.
+        Return None on timeout. The bytes read so far are then discarded.
         """
         return await _in_thread(self._read_line)
 
@@ -118,7 +114,7 @@ async def _in_thread(work: Callable[[], bytes | None]) -> bytes | None:
             outcome = (work(), None)
         except OSError as error:
             outcome = (None, error)
-        with contextlib.suppress(RuntimeError):  # the loop has ended meanwhile
+        with contextlib.suppress(RuntimeError):  # the event loop is already closed
             loop.call_soon_threadsafe(deliver, *outcome)
 
     threading.Thread(target=run, name="input", daemon=True).start()
@@ -126,18 +122,13 @@ async def _in_thread(work: Callable[[], bytes | None]) -> bytes | None:
 
 
 class LineSplitter:
-    """Turns chunks into lines without their ends, a newline or Windows' two characters.
+    """A splitter of byte chunks into lines, without their LF or CRLF terminators.
 
-    A line longer than the limit comes as `None`, in its place: it is never held in memory.
+    A line longer than the limit is returned as `None` and is never buffered in full.
     """
 
     def __init__(self, line_bytes_max: int, is_whole: bool = False) -> None:
-        """Has read nothing.
-
-        Args:
-            line_bytes_max: The limit.
-            is_whole: All is one line, whatever is in it, also if there is nothing.
-        """
+        """Create a splitter. With `is_whole`, the entire input is one line, even if empty."""
         self._limit = line_bytes_max
         self._is_whole = is_whole
         self._carry = bytearray()
@@ -145,11 +136,11 @@ class LineSplitter:
 
     @property
     def is_within_line(self) -> bool:
-        """Whether the last chunk ended with the beginning of a line."""
+        """Whether the last chunk ended in the middle of a line."""
         return bool(self._carry) or self._too_long
 
     def feed(self, data: bytes) -> list[bytes | None]:
-        """Takes the next chunk; returns the lines that it completes."""
+        """Add a chunk and return the lines that it completes."""
         if self._is_whole or b"\n" not in data:
             self._keep(data)
             return []
@@ -165,11 +156,11 @@ class LineSplitter:
         return lines
 
     def finish(self) -> list[bytes | None]:
-        """Returns the last line if it has no newline."""
+        """Return the last line if it has no newline."""
         return [self._take()] if self.is_within_line or self._is_whole else []
 
     def _keep(self, data: bytes) -> None:
-        if len(self._carry) + len(data) > self._limit + 1:  # its end may be in it
+        if len(self._carry) + len(data) > self._limit + 1:  # allow for a trailing CR
             self._too_long = True
             self._carry.clear()
         elif not self._too_long:
@@ -187,7 +178,7 @@ class LineSplitter:
 
 
 class LineSet:
-    """Numbers of lines, kept as half-open ranges, of which only so many are remembered."""
+    """A set of line numbers, stored as a bounded number of half-open ranges."""
 
     def __init__(self, ranges_max: int = 1000) -> None:
         self._ranges_max = ranges_max
@@ -196,7 +187,7 @@ class LineSet:
         self.is_complete = True
 
     def add(self, number: int) -> None:
-        """Adds a line number; ascending numbers make long ranges."""
+        """Add a line number. Consecutive numbers share a range."""
         self.count += 1
         if self._ranges and self._ranges[-1][1] == number:
             self._ranges[-1][1] = number + 1
@@ -206,5 +197,5 @@ class LineSet:
             self.is_complete = False
 
     def ranges(self) -> list[list[int]]:
-        """Returns the ranges `[start, stop)`."""
+        """Return the ranges as `[start, stop)`."""
         return [list(pair) for pair in self._ranges]

@@ -1,4 +1,4 @@
-"""A message as programs get it: JSON."""
+"""The JSON representation of a received message."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def message_to_json(message: ReceivedMessage) -> dict[str, object]:
-    """Returns a message's facts; the body as `body`, or `body_base64` if it is not UTF-8."""
+    """Return a message's fields. A body that is not UTF-8 is returned as `body_base64`."""
     content: dict[str, object] = {
         "message_id": message.message_id,
         "offset_message_id": message.offset_message_id,
@@ -37,5 +37,5 @@ def message_to_json(message: ReceivedMessage) -> dict[str, object]:
 
 
 def json_line(message: ReceivedMessage) -> bytes:
-    """Returns a message as one line of JSON, without the newline."""
+    """Return a message as one line of JSON, without the newline."""
     return json.dumps(message_to_json(message), ensure_ascii=False).encode()

@@ -1,4 +1,4 @@
-"""Messages as `dledger produce` gets them: a line is the body, or a JSON object with everything."""
+"""Parser for the input lines of `dledger produce`: plain bodies or JSON objects."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, Final
 from dledger.errors import MessageRejectedError
 from dledger.message import RESERVED_PROPERTIES, Message
 
-# What `dledger consume --json` says of where a message was; a copy of it lies elsewhere.
+# Fields of `dledger consume --json` that describe the stored original. They are ignored.
 _PLACE: Final = frozenset(
     {
         "message_id",
@@ -36,7 +36,7 @@ _CONTENT: Final = frozenset(
 
 @dataclass(kw_only=True)
 class Outgoing:
-    """A message and how it is to be sent."""
+    """A message with its send options."""
 
     message: Message
     shard_key: str | None = None
@@ -45,10 +45,10 @@ class Outgoing:
 
 @dataclass(kw_only=True)
 class Form:
-    """What all messages of a command have in common; what a line says itself goes before it.
+    """A parser with the command's message defaults. Fields of a JSON line override them.
 
     Attributes:
-        is_json: A line is an object; else it is the body.
+        is_json: Whether each line is a JSON object rather than a message body.
     """
 
     topic: str
@@ -60,10 +60,10 @@ class Form:
     delay: float | None = None
 
     def read(self, line: bytes) -> Outgoing:
-        """Returns the message that a line stands for.
+        """Parse a line into a message.
 
         Raises:
-            MessageRejectedError: It stands for none.
+            MessageRejectedError: The line is not a valid message.
         """
         if self.is_json:
             return self._read_object(_parsed(line))
@@ -79,8 +79,8 @@ class Form:
         properties = _field(content, "properties", dict, {})
         keys = _field(content, "keys", list, [])
         if not all(isinstance(text, str) for text in (*properties.values(), *keys)):
-            raise MessageRejectedError("keys and the values of properties are strings")
-        if "offset_message_id" in content:  # it has been stored: this much brokers have added
+            raise MessageRejectedError("keys and property values must be strings")
+        if "offset_message_id" in content:  # a consumed message: drop the broker's properties
             properties = {
                 name: value for name, value in properties.items() if name not in RESERVED_PROPERTIES
             }
@@ -121,7 +121,7 @@ def _body(content: dict[str, Any]) -> bytes:
     text = _field(content, "body", str, None)
     encoded = _field(content, "body_base64", str, None)
     if (text is None) == (encoded is None):
-        raise MessageRejectedError("give body or body_base64")
+        raise MessageRejectedError("give body or body_base64, but not both")
     try:
         if encoded is not None:
             return base64.b64decode(encoded, validate=True)

@@ -1,4 +1,4 @@
-"""What became of the lines that were sent, counted and told."""
+"""Counting and reporting of the send outcomes of `dledger produce`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from cli.errors import ExitCode
-from cli.output import note
+from cli.output import print_notice
 from cli.streams.input import LineSet
 from dledger.errors import DLedgerError, MessageRejectedError
 
@@ -20,17 +20,17 @@ INTERRUPTED = 130
 
 @dataclass(kw_only=True)
 class ProduceCounts:
-    """What became of the lines.
+    """The send outcomes of the input lines.
 
     Attributes:
-        acknowledged: Stored on a majority.
-        failed: Certainly not stored.
-        unknown: Never acknowledged, but perhaps stored.
-        resent: Acknowledged after an attempt of unknown outcome.
-        deduplicated: How many of these the first attempt had stored, as the broker noticed.
-        twice: Perhaps stored twice: sent again to a broker that does not notice.
-        input_left: What follows the last counted line in the input was not sent.
-        taken: So many of these lines had been taken from the input.
+        acknowledged: Lines stored on a majority.
+        failed: Lines definitely not stored.
+        unknown: Lines that were not acknowledged but may be stored.
+        resent: Lines acknowledged after an attempt with an unknown outcome.
+        deduplicated: Resent lines that the broker recognized as already stored.
+        twice: Lines that may be stored twice, because the retry could not be deduplicated.
+        input_left: Whether input after the last counted line was left unsent.
+        taken: The number of unsent lines that had already been read from the input.
     """
 
     lines: int = 0
@@ -51,7 +51,7 @@ class ProduceCounts:
     ended: float | None = None
 
     def settle(self, number: int, future: asyncio.Future[SendResult]) -> None:
-        """Counts the outcome of one line."""
+        """Record the outcome of sending one line."""
         error = future.exception()
         if error is None:
             now = time.monotonic()
@@ -71,20 +71,20 @@ class ProduceCounts:
             raise error
 
     def refuse(self, number: int, error: DLedgerError) -> None:
-        """Counts a line that was given up."""
+        """Record a line whose send failed or has an unknown outcome."""
         (self.failed if error.definite else self.unknown).add(number)
         self.first_error = self.first_error or f"line {number}: {error}"
-        # A line that can never be a message is left out; anything else would make a gap.
+        # Skip an invalid line. Stop on any other error, since continuing would leave a gap.
         self.gave_up = self.gave_up or not isinstance(error, MessageRejectedError)
 
     @property
     def seconds(self) -> float:
-        """How long it took, or takes so far."""
+        """The total duration, or the time elapsed so far."""
         return (self.ended or time.monotonic()) - self.began
 
     @property
     def exit_code(self) -> int:
-        """Unknown outcomes weigh more than certain failures, these more than an early end."""
+        """The exit code. Unknown outcomes outrank failures, which outrank an interruption."""
         if self.unknown.count:
             return ExitCode.UNKNOWN
         if self.failed.count or (self.input_left and not self.interrupted):
@@ -92,18 +92,18 @@ class ProduceCounts:
         return INTERRUPTED if self.interrupted else ExitCode.DONE
 
     def say_at_once(self) -> int:
-        """Says what is known while messages are under way; returns the exit code."""
+        """Print the counts while sends are still in flight, and return the exit code."""
         unknown = self.lines - self.acknowledged - self.failed.count
         text = f"\nacknowledged {self.acknowledged:,}, unknown {unknown:,}"
         if self.failed.count:
             text += f", failed {self.failed.count:,}"
         if self.taken:
             text += f", read and not sent {self.taken:,}"
-        note(text)
+        print_notice(text)
         return ExitCode.UNKNOWN if unknown else self.exit_code or INTERRUPTED
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the form that `--json` prints; lines are ranges [start, stop) from 1."""
+        """Return the `--json` output. Lines are 1-based ranges `[start, stop)`."""
         return {
             "lines": self.lines,
             "interrupted": self.interrupted,
@@ -124,7 +124,7 @@ class ProduceCounts:
         }
 
     def to_text(self) -> str:
-        """Returns the line that a person reads at the end."""
+        """Return the human-readable summary."""
         text = (
             f"acknowledged {self.acknowledged:,}  failed {self.failed.count:,}  "
             f"unknown {self.unknown.count:,}  in {self.seconds:.1f} s "

@@ -1,7 +1,7 @@
-"""How a command that takes messages ends when it is asked to.
+"""Graceful shutdown of the commands that produce or consume messages.
 
-Ctrl-C, SIGTERM (systemd, docker) and SIGHUP (a terminal that goes) mean the same: it takes nothing
-more, finishes what it has taken, and says what became of it. Asked again, it goes at once.
+On SIGINT (Ctrl-C), SIGTERM (systemd, Docker) or SIGHUP (closed terminal), the command stops taking
+messages, finishes those in flight and reports the outcome. A second signal exits immediately.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from typing import Any, NoReturn, Self
 
 import typer
 
-_ONCE_S = 0.3  # a terminal, and who passes its signals on, ask twice in the same moment
+_ONCE_S = 0.3  # a terminal and a wrapper process may both deliver the same signal
 
 
 class Ending:
-    """Hears signals while it is entered, from the command's start to its last word.
+    """A context manager that handles shutdown signals for the duration of a command.
 
     Attributes:
-        number: The signal that came first; None as long as none has come.
+        number: The first signal received, or None.
     """
 
     def __init__(self, at_once: Callable[[], int] = lambda: 128 + signal.SIGINT) -> None:
-        """Hears nothing yet.
+        """Create the handler.
 
         Args:
-            at_once: Called when asked again; says what is known and returns the exit code.
+            at_once: Called on a second signal to print the progress and return the exit code.
         """
         self.number: int | None = None
         self._at_once = at_once
@@ -42,7 +42,7 @@ class Ending:
         self._event = asyncio.Event()
 
     def __enter__(self) -> Self:
-        """Begins to hear. Whoever starts a program with SIGHUP ignored wants it to stay so."""
+        """Install the signal handlers. Leave SIGHUP alone if it is ignored, as under nohup."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                 self._before[number] = signal.signal(number, self._hear)
@@ -54,25 +54,25 @@ class Ending:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Leaves the signals as they were."""
+        """Restore the previous signal handlers."""
         for number, before in self._before.items():
             signal.signal(number, before)
 
     def event(self) -> asyncio.Event:
-        """Returns what is set once the command is asked to end. For one loop."""
+        """Return an event that is set on the first signal. Use it on one event loop only."""
         self._loop = asyncio.get_running_loop()
         if self.number is not None:
             self._event.set()
         return self._event
 
     def leave(self) -> NoReturn:
-        """Ends the process as what sent the signal expects it: by that signal, or with 128 + it."""
+        """Exit by re-raising the signal, or with code 128 + its number (always for SIGINT)."""
         number = self.number or signal.SIGINT
         if number != signal.SIGINT:
             with contextlib.suppress(OSError, ValueError):
                 sys.stdout.flush()
             signal.signal(number, signal.SIG_DFL)
-            os.kill(os.getpid(), number)  # does nothing to the first process of a container
+            os.kill(os.getpid(), number)  # has no effect on PID 1 of a container
         raise typer.Exit(128 + number)
 
     def _hear(self, number: int, _frame: FrameType | None) -> None:
@@ -80,7 +80,7 @@ class Ending:
         if self.number is None:
             self.number, self._asked_at = number, now
             if self._loop is not None:
-                with contextlib.suppress(RuntimeError):  # it has ended
+                with contextlib.suppress(RuntimeError):  # the event loop is already closed
                     self._loop.call_soon_threadsafe(self._event.set)
         elif now - self._asked_at >= _ONCE_S:
             os._exit(self._at_once())

@@ -1,4 +1,4 @@
-"""Says why a command waits, once for each reason: silence would look like an empty topic."""
+"""Notices that explain why a command is blocked. Silence would look like an empty topic."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from cli.output import note
+from cli.output import print_notice
 
-QUIET_S: Final = 3.0  # an election is over by then
+QUIET_S: Final = 3.0  # longer than an election
 _LOOK_S: Final = 0.2
 
 
-class Waiting:
-    """Tells a person what keeps a command from going on."""
+class WaitReporter:
+    """A reporter that prints each new reason once the command has waited for `QUIET_S`."""
 
     def __init__(self) -> None:
         self._since: float | None = None
         self._told = ""
 
-    def look(self, reason: object) -> None:
-        """Takes note of why the command waits at this moment; nothing, or "": it does not."""
+    def update(self, reason: object) -> None:
+        """Record the current reason for waiting, or None or "" if there is none."""
         text = str(reason) if reason else ""
         if not text:
             self._since = None
@@ -30,16 +30,16 @@ class Waiting:
         self._since = now if self._since is None else self._since
         if now - self._since >= QUIET_S and text != self._told:
             self._told = text
-            note(f"waiting: {text}")
+            print_notice(f"waiting: {text}")
 
 
-async def explain_pauses(hindrance: Callable[[], object]) -> None:
-    """Looks again and again, for ever.
+async def explain_pauses(get_reason: Callable[[], object]) -> None:
+    """Poll for the reason the command is blocked and report it, until cancelled.
 
     Args:
-        hindrance: Returns why the command waits at that moment, if it does.
+        get_reason: Returns the current reason, or a false value if there is none.
     """
-    waiting = Waiting()
+    waiting = WaitReporter()
     while True:
         await asyncio.sleep(_LOOK_S)
-        waiting.look(hindrance())
+        waiting.update(get_reason())

@@ -43,7 +43,7 @@ def test_a_cluster_begins_from_the_backup_of_another(tmp_path):
     assert b"holds no backup" in dledger("restore", tmp_path, "--data", tmp_path / "x", code=2)
     (folder / "broker-a").rename(folder / "broker-b")
     refusal = dledger("restore", folder, "--data", tmp_path / "y", code=2)
-    assert b"has no group broker-a, only broker-b" in refusal
+    assert b"has no broker group broker-a, only broker-b" in refusal
     assert not (tmp_path / "y").exists()
 
 

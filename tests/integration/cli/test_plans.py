@@ -154,10 +154,10 @@ def test_what_ends_is_started_again_after_a_pause(tmp_path: Path) -> None:
     try:
         os.kill(int((home / "pid").read_text()), signal.SIGKILL)
         wait_until(lambda: bool(part.failures()))
-        assert part.look(said.append)
+        assert part.poll(said.append)
         assert part.failures()
         clock.advance(1.0)
-        assert part.look(said.append)
+        assert part.poll(said.append)
         assert not part.failures()
         assert [line.partition(";")[0] for line in said] == [
             "nameserver-0 was killed by SIGKILL",

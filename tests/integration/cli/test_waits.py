@@ -27,7 +27,7 @@ def test_a_full_disk_is_named_by_whoever_waits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[str] = []
-    monkeypatch.setattr("cli.streams.wait_notices.note", said.append)
+    monkeypatch.setattr("cli.streams.wait_notices.print_notice", said.append)
     monkeypatch.setattr("cli.streams.wait_notices.QUIET_S", 0.1)
 
     async def told(work: asyncio.Task[object], what: str) -> None:

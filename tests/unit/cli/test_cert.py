@@ -59,7 +59,7 @@ def test_the_same_command_renews_and_keeps_the_authority(tmp_path, capsys):
         (["ca"], "cannot be the name of a file"),
         (["../x"], "cannot be the name of a file"),
         ([" , "], "names no host"),
-        (["not a host"], "must be a name"),
+        (["not a host"], "must be an ASCII host name"),
     ],
 )
 def test_what_cannot_be_made_is_refused_before_anything_is(tmp_path, capsys, arguments, text):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cli.main import run
-from cli.output import note, say, say_json, say_table
+from cli.output import print_line, print_notice, say_json, say_table
 
 ROOT = Path(__file__).resolve().parents[3]
 ODD = "[red]a\x1b[31m\x9b1mb\n"
@@ -29,8 +29,8 @@ def test_markup_and_escape_codes_are_shown_and_not_obeyed(
     monkeypatch.setenv("COLUMNS", "150")
     monkeypatch.setenv("TERM", "dumb")
     say_table(["name", "count"], [[ODD, 7]] * rows, title=ODD.strip())
-    say(ODD)
-    note(ODD)
+    print_line(ODD)
+    print_notice(ODD)
     printed = capsys.readouterr()
     assert not set(printed.out + printed.err) & {"\x1b", "\x9b"}
     assert printed.out.count("[red]a\\x1b[31m\\x9b1mb") == rows + 2

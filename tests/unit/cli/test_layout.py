@@ -39,8 +39,8 @@ def test_ports_follow_one_another() -> None:
 @pytest.mark.parametrize(
     ("values", "text"),
     [
-        ({"groups": 0}, "--groups"),
-        ({"groups": 27}, "--groups"),
+        ({"groups": 0}, "--broker-groups"),
+        ({"groups": 27}, "--broker-groups"),
         ({"replicas": 2}, "--replicas"),
         ({"nameservers": 0}, "--nameservers"),
         ({"port_base": 0}, "--port-base"),

@@ -9,7 +9,9 @@ from nameserver.__main__ import main as nameserver
 
 def test_all_that_a_nameserver_can_be_told(monkeypatch, tmp_path):
     started = []
-    monkeypatch.setattr(servers, "_become", lambda *arguments, **_log: started.append(arguments))
+    monkeypatch.setattr(
+        servers, "_exec_server", lambda *arguments, **_log: started.append(arguments)
+    )
     own = str(tmp_path / "own.toml")
     given = ["--tls-client-certificates", "required", "--access", "reads", "--credentials", own]
     given += ["--balancers", "10.0.0.5,10.0.1.0/24"]

@@ -17,12 +17,12 @@ import pytest
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from cli.__main__ import app, run
 from cli.cluster import LocalCluster, check_port_free
 from cli.cluster.layout import ClusterSpec, plan
 from cli.cluster.local import locked
 from cli.cluster.local_files import save_layout
 from cli.errors import CommandError, PortTakenError, UsageError
-from cli.main import app, run
 from cli.options import nameservers
 from dledger.clock import SystemClock
 from tests.support.ports import free_port_base
@@ -40,7 +40,7 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (["bogus"], 2, "bogus"),
         (["up", "--replicas", "2"], 2, "--replicas must be 1, 3 or 5"),
         (["up", "--replicas", "many"], 2, "--replicas"),
-        (["up", "--groups", "0"], 2, "--groups"),
+        (["up", "--groups", "0"], 2, "--broker-groups"),
         (["up", "--port-base", "70000"], 2, "--port-base"),
         (["up", "--flush", "never"], 2, "--flush"),
         (["up", "--unknown"], 2, "--unknown"),

@@ -1,0 +1,90 @@
+"""Spellings of commands and options, and their appearance in `--help`."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.main import get_command
+
+from cli.__main__ import app, run
+
+ROOT = get_command(app)
+
+
+def walk(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    yield words, command
+    for name, inner in getattr(command, "commands", {}).items():
+        yield from walk(inner, (*words, name))
+
+
+COMMANDS = dict(walk(ROOT))
+
+
+@pytest.fixture(autouse=True)
+def prebuilt(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cli.main.app", ROOT)  # building it for every call is slow
+    monkeypatch.setenv("COLUMNS", "200")
+
+
+def test_flags_are_shown_without_a_value(capsys: pytest.CaptureFixture[str]) -> None:
+    for words in COMMANDS:
+        assert run([*words, "--help"]) == 0
+        shown = capsys.readouterr().out
+        assert "--help" in shown
+        assert not re.search(r"<bool>|BOOLEAN", shown), words
+
+
+def test_group_is_an_unlisted_alias_of_broker_group(capsys: pytest.CaptureFixture[str]) -> None:
+    assert ("group",) not in COMMANDS
+    for name in COMMANDS["broker-group",].commands:
+        shown = []
+        for spelling in ("broker-group", "group"):
+            assert run([spelling, name, "--help"]) == 0
+            out = capsys.readouterr().out
+            shown.append(out.replace(f"dledger {spelling} {name}", "").split())
+        assert shown[0] == shown[1]
+    assert run(["topic", "group"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("command", "rest", "new", "old"),
+    [
+        ("topic create", "t", "--broker-group", "--broker"),
+        ("topic extend", "", "--broker-group", "--broker"),
+        ("config set", "a=b", "--broker-group", "--group"),
+        ("up", "", "--broker-groups", "--groups"),
+        ("cluster init", "--hosts a", "--broker-groups", "--groups"),
+        ("jepsen run", "--workload W1", "--broker-groups", "--groups"),
+    ],
+)
+def test_both_spellings_of_an_option_work_and_are_shown(
+    command: str, rest: str, new: str, old: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def parse(*words: str) -> Any:
+        found = COMMANDS[tuple(command.split())]
+        return found.make_context("dledger", [*rest.split(), *words]).params
+
+    assert parse(new, "2") == parse(old, "2") != parse(new, "3")
+    assert run([*command.split(), "--help"]) == 0
+    assert {new, old} <= set(re.findall(r"--[\w-]+", capsys.readouterr().out))
+
+
+def test_every_help_text_says_which_kind_of_group_it_means() -> None:
+    for words, command in COMMANDS.items():
+        for text in [command.help, *(getattr(each, "help", "") for each in command.params)]:
+            prose = " ".join(re.sub(r"`.*?`|--[\w-]+", "", text or "").lower().split())
+            if re.search(r"\bgroups?\b", prose):
+                assert re.search(r"(broker|consumer|producer) group", prose), (words, text)
+
+
+def test_the_commands_import_neither_the_harness_nor_tomlkit() -> None:
+    script = "import sys, cli.main; print(*{'jepsen_tests', 'tomlkit'} & set(sys.modules))"
+    root = Path(__file__).resolve().parents[3]
+    printed = subprocess.check_output([sys.executable, "-c", script], cwd=root, timeout=60)
+    assert printed.split() == []
