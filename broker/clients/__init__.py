@@ -1,1 +1,1 @@
-"""The clients of producer and consumer groups, and what is shared out among them."""
+"""Client membership: heartbeats, queue assignment, queue locks and requests to clients."""

@@ -1,12 +1,12 @@
-"""QUERY_ASSIGNMENT (400) and SET_MESSAGE_REQUEST_MODE (401): the broker shares queues out.
+"""Broker-side queue assignment: QUERY_ASSIGNMENT and SET_MESSAGE_REQUEST_MODE.
 
-A member asks one broker for its queues of all brokers; the routes come from a nameserver, the
-members from this broker's registry, since clients send heartbeats to all of them. Queues of a topic
-go to those who subscribe to it. Serving leader
-only: its registry is the one that new members are announced from.
+A consumer requests its assignment across all broker groups from one broker. The route comes from a
+nameserver. The members come from this broker's registry, since clients send heartbeats to every
+broker. A topic's queues are assigned only to members that subscribe to it. Only the serving leader
+assigns queues, because membership changes are announced from its registry.
 
-Source: RocketMQ `QueryAssignmentProcessor`. We differ: the strategies that need settings of the
-client (MACHINE_ROOM, CONFIG) are answered like unknown ones: the member keeps what it has.
+Source: RocketMQ `QueryAssignmentProcessor`. Unlike in RocketMQ, the strategies that need client
+settings (MACHINE_ROOM, CONFIG) are treated as unknown: the consumer keeps its assignment.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _CLIENT_ID_LENGTH_MAX: Final = 512
 
 
 class AssignmentProcessor:
-    """Shares queues out among the members of groups."""
+    """Handlers that assign queues to the members of consumer groups."""
 
     def __init__(
         self,
@@ -64,32 +64,31 @@ class AssignmentProcessor:
         client: RemotingClient,
         on_mode_set: Callable[[str], None],
     ) -> None:
-        """Prepares the processor.
+        """Create the handlers.
 
-        Args:
-            context: The broker's parts.
-            catalog: Topics and groups.
-            client: Connections to nameservers.
-            on_mode_set: Called with a group whose members are to ask for their queues again.
+        `client` connects to nameservers. `on_mode_set` is called with a consumer group whose
+        members must request their assignments again.
         """
         self._context = context
         self._catalog = catalog
         self._client = client
         self._on_mode_set = on_mode_set
-        # By topic: when it was asked for (monotonic) and its queues, the longest known first.
+        # By topic, oldest first: the monotonic time of the route query, and the queues.
         self._routes: OrderedDict[str, tuple[float, tuple[MessageQueue, ...]]] = OrderedDict()
 
     @answers(Code.QUERY_ASSIGNMENT, at=Place.LEADER, needs=[ASSIGNMENT_IN_BODY])
     async def query(self, connection: Connection, command: Command) -> None:
-        """400: the queues that a member gets, and whether it pulls or pops.
+        """Respond with a consumer's queues and its request mode (pull or pop).
 
-        Without a route, members or a strategy of that name nothing is said, and the member keeps
-        what it has.
+        If the route, the members or the strategy is unknown, the response has no assignment and the
+        consumer keeps its current queues.
         """
         body = decode_query_assignment(command.body)
         validate_group(body.group)
         if not 0 < len(body.client_id) <= _CLIENT_ID_LENGTH_MAX:
-            raise InvalidParameterError(f"clientId must have 1 to {_CLIENT_ID_LENGTH_MAX} letters")
+            raise InvalidParameterError(
+                f"clientId must have 1 to {_CLIENT_ID_LENGTH_MAX} characters"
+            )
         mode = ModeRow()
         topic = self._context.store.topic(body.topic)
         if topic is not None and not body.topic.startswith(RETRY_PREFIX):
@@ -105,9 +104,9 @@ class AssignmentProcessor:
 
     @answers(Code.SET_MESSAGE_REQUEST_MODE, at=Place.LEADER, needs=[MODE_IN_BODY])
     async def set_mode(self, connection: Connection, command: Command) -> None:
-        """401: sets whether the members of a group pull or pop a topic.
+        """Set whether a consumer group pulls or pops a topic.
 
-        Durability: when answered, committed on a majority.
+        Durability: committed on a majority before the response.
         """
         body = decode_request_mode(command.body)
         store = self._context.store
@@ -131,7 +130,7 @@ class AssignmentProcessor:
         connection.reply(command)
 
     async def _ensure_group(self, name: str) -> None:
-        """Creates a group that is named before its first member comes, as members do."""
+        """Create a consumer group if needed, as its first member would."""
         if self._context.store.group(name) is not None:
             return
         if not self._catalog.may_create_group(name):
@@ -151,7 +150,7 @@ class AssignmentProcessor:
     # --- routes ---------------------------------------------------------------------------------
 
     async def _queues(self, topic: str) -> tuple[MessageQueue, ...] | None:
-        """Returns the topic's readable queues of all brokers, sorted; None if nobody says."""
+        """Return a topic's readable queues in all broker groups, sorted. None if unknown."""
         now = self._context.clock.monotonic()
         known = self._routes.get(topic)
         if known is not None and now - known[0] < ROUTE_VALID_S:
@@ -177,7 +176,7 @@ class AssignmentProcessor:
 
 
 def queues_of(topic: str, route: TopicRouteData) -> tuple[MessageQueue, ...]:
-    """Returns the readable queues of a route, sorted."""
+    """Return the readable queues of a route, sorted."""
     return tuple(
         sorted(
             {
@@ -193,15 +192,16 @@ def queues_of(topic: str, route: TopicRouteData) -> tuple[MessageQueue, ...]:
 def share(
     queues: Sequence[MessageQueue], members: Sequence[str], me: str, name: str, mode: ModeRow
 ) -> list[MessageQueue]:
-    """Returns a member's queues.
+    """Return the queues assigned to one member.
 
     Args:
-        queues: All of the topic, sorted.
-        members: Client ids, sorted.
-        me: Of the member.
-        name: The strategy's wire name.
-        mode: Whether it pulls or pops. Members that pop may share queues: all of them (then queue
-            id -1 stands for a whole broker), or those of so many members that follow.
+        queues: All queues of the topic, sorted.
+        members: The client IDs of all members, sorted.
+        me: The client ID of this member.
+        name: The strategy's name on the wire.
+        mode: The request mode. Popping members may share queues: either all of them (queue ID
+            -1 then stands for a whole broker group), or those of the next
+            `share_queue_count` members.
     """
     allocate = strategy(name)
     if mode.mode == PULL:

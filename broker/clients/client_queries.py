@@ -1,7 +1,9 @@
-"""Questions that only a client can answer: 223, 307 and 309.
+"""Admin requests that the broker relays to a connected consumer.
 
-The broker passes them on over the connection that the client keeps, and its answer back. Any
-replica does it: clients send their heartbeats to all of them, or it asks the one that they know.
+These are GET_CONSUMER_RUNNING_INFO, CONSUME_MESSAGE_DIRECTLY and
+INVOKE_BROKER_TO_GET_CONSUMER_STATUS. The broker sends the request over the consumer's own
+connection and relays the response. Any replica can serve them, since remoting clients connect to
+all replicas. The first two are passed to the other replicas if the consumer is not connected here.
 """
 
 from __future__ import annotations
@@ -41,23 +43,23 @@ ANSWER_S = 10.0
 STATUS_S = 3.0
 LATE_S = 0.5
 CLIENTS_ASKED_MAX = 1000
-# Clients before this cannot answer; RocketMQ's ordinal of 3.1.8 SNAPSHOT.
+# Older clients do not support these requests. RocketMQ's ordinal of 3.1.8 SNAPSHOT.
 VERSION_MIN = 62
 
 
 class ClientOfflineError(RequestError):
-    """The client is not connected to this replica, or cannot be asked."""
+    """The client is not connected or is too old to support the request."""
 
 
 class ClientSilentError(RequestError):
-    """The client did not answer in time. What it was to do may have been done."""
+    """The client did not respond in time. It may still have executed the request."""
 
     definite = False
     response_code = ResponseCode.CONSUME_MESSAGE_TIMEOUT
 
 
 class RelayProcessor:
-    """Asks clients on behalf of admin tools."""
+    """Handlers that relay admin requests to consumers."""
 
     def __init__(
         self,
@@ -73,10 +75,11 @@ class RelayProcessor:
 
     @answers(Code.GET_CONSUMER_RUNNING_INFO, at=Place.HERE, needs=[on_group(SEE)])
     async def running_info(self, connection: Connection, command: Command) -> None:
-        """307: what a consumer says about itself, as it says it.
+        """Relay a consumer's running info unchanged.
 
         Raises:
-            ClientOfflineError, ClientSilentError
+            ClientOfflineError: The consumer is not connected.
+            ClientTimeoutError: The consumer did not respond in time.
         """
         header = command.header(GetRunningInfoHeader)
         await self._relay(connection, command, header.group, header.client_id, command.ext, b"")
@@ -87,11 +90,12 @@ class RelayProcessor:
         needs=[on_group(SUB), checks("Sub on the message's own topic")],
     )
     async def consume_directly(self, connection: Connection, command: Command) -> None:
-        """309: hands one stored message to one consumer and says what became of it.
+        """Deliver one stored message to one consumer and relay the result.
 
         Raises:
-            NotFoundError: There is no such message.
-            ClientOfflineError, ClientSilentError
+            NotFoundError: The message does not exist.
+            ClientOfflineError: The consumer is not connected.
+            ClientTimeoutError: The consumer did not respond in time.
         """
         header = command.header(ConsumeDirectlyHeader)
         try:
@@ -114,9 +118,9 @@ class RelayProcessor:
         needs=[on_group(SEE, "group"), on_topic(SEE)],
     )
     async def consumer_status(self, connection: Connection, command: Command) -> None:
-        """223: the offsets that consumers hold for the queues of a topic.
+        """Respond with each consumer's local offsets in the queues of a topic.
 
-        Members that do not answer are left out.
+        Consumers that do not respond are omitted.
 
         Raises:
             ConsumerNotOnlineError: No member is connected.
@@ -152,7 +156,7 @@ class RelayProcessor:
         connection.reply(command, body=encode_consumer_status(table))
 
     async def _view_late(self, physical_offset: int) -> memoryview | None:
-        """Looks again for a while: a follower hears a little later what is committed."""
+        """Poll briefly for a message, because a follower learns of commits with a delay."""
         clock = self._context.clock
         deadline_s = clock.monotonic() + LATE_S
         data = None
@@ -186,11 +190,11 @@ class RelayProcessor:
                 return
             raise ClientOfflineError(f"The Consumer <{group}> <{client_id}> not online")
         if member.version < VERSION_MIN:
-            text = f"The Consumer <{group}> <{client_id}> is too old to be asked"
+            text = f"The Consumer <{group}> <{client_id}> is too old to support this request"
             raise ClientOfflineError(text)
         try:
             answer = await target.request(command.code, ext, body, ANSWER_S)
         except RequestTimeoutError as error:
-            text = f"The Consumer <{group}> <{client_id}> did not answer in {ANSWER_S:g} s"
+            text = f"The Consumer <{group}> <{client_id}> did not respond in {ANSWER_S:g} s"
             raise ClientSilentError(text) from error
         connection.reply(command, answer.code, dict(answer.ext), answer.remark or None, answer.body)

@@ -1,4 +1,4 @@
-"""Who is connected, for people and admin tools: 203 and 204."""
+"""Handlers for GET_CONSUMER_CONNECTION_LIST and GET_PRODUCER_CONNECTION_LIST."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OTHERS_S = 1.0
 
 
 class ConnectionLists:
-    """Lists the members of a group, wherever in this broker group they are connected."""
+    """Handlers that list a client group's members across all replicas of this broker group."""
 
     def __init__(self, context: BrokerContext, others: OtherReplicas) -> None:
         self._context = context
@@ -30,10 +30,10 @@ class ConnectionLists:
 
     @answers(Code.GET_CONSUMER_CONNECTION_LIST, at=Place.HERE, needs=[on_group(SEE)])
     async def consumers(self, connection: Connection, command: Command) -> None:
-        """203: the consumers of a group, and what they subscribe to.
+        """Respond with a consumer group's members and subscriptions.
 
         Raises:
-            ConsumerNotOnlineError: There are none.
+            ConsumerNotOnlineError: No member is connected.
         """
         name = command.header(GetConsumerConnectionsHeader).consumer_group
         found = await self._joined(self._own_consumers(name), command)
@@ -43,10 +43,10 @@ class ConnectionLists:
 
     @answers(Code.GET_PRODUCER_CONNECTION_LIST, at=Place.HERE, needs=[on_cluster(GET)])
     async def producers(self, connection: Connection, command: Command) -> None:
-        """204: the producers of a group.
+        """Respond with a producer group's members.
 
         Raises:
-            NobodyOnlineError: There are none.
+            GroupOfflineError: No member is connected.
         """
         name = command.header(GetProducerConnectionsHeader).producer_group
         own = ConnectionList(
@@ -74,7 +74,7 @@ class ConnectionLists:
         )
 
     async def _joined(self, own: ConnectionList, command: Command) -> ConnectionList:
-        """Returns these members and those that only other replicas know."""
+        """Merge the local members with the members reported by the other replicas."""
         found = own
         for answer in await self._others.all(command, OTHERS_S):
             other = decode_connection_list(answer.body)

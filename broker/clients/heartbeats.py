@@ -1,8 +1,8 @@
-"""Heartbeats and group membership: 34, 35, 38, 40, 46, and the connection lists 203 and 204.
+"""Handlers for client heartbeats and for the membership of producer and consumer groups.
 
-Heartbeats are handled where they arrive: clients send them to every replica. Only the serving
-leader tells the members of a group about changes (40) and answers who they are (38), so that all
-of them divide the queues by the same list.
+Clients send heartbeats to every replica, and each replica handles its own. Only the serving leader
+sends NOTIFY_CONSUMER_IDS_CHANGED and serves GET_CONSUMER_LIST_BY_GROUP, so that all members divide
+the queues using the same member list.
 """
 
 from __future__ import annotations
@@ -61,26 +61,27 @@ from store.state.keys import group_prefix
 
 GROUPS_PER_HEARTBEAT_MAX = 1024
 CLIENT_ID_LENGTH_MAX = 512
-# What a heartbeat says is kept in memory as long as the client is there.
+# A heartbeat's content stays in memory for as long as the client is registered.
 HEARTBEAT_BYTES_MAX = 1024 * 1024
-# Joins and leaves within this time are told together.
+# Membership changes within this window share one notification.
 NOTIFY_DELAY_S = 0.02
-# Go and Java before 5.1.3 wait for the answer to a pull for 30 s, also when its connection is gone.
-# Nothing but a new pull helps them, and they pull anew only what they have given back: with an
-# empty list, an error or no answer at all they keep their queues, and wait. A member that does not
-# find itself among the members gives its queues back; when it does again, it takes them anew. So,
-# when a leader has died, such clients are shown a list without members for this long. It costs what
-# any rebalance costs: what a member works on comes again.
+# The Go client and Java clients before 5.1.3 wait 30 s for a pull response even if the
+# connection has closed. They issue a new pull only after releasing the queue, and they keep their
+# queues on an empty member list, an error or no response. A member that is missing from a
+# non-empty list does release its queues, and takes them again when it reappears. So after a leader
+# has died, these clients get a list with only a placeholder for this long. As in any rebalance,
+# messages being processed are redelivered.
 RELEASE_S = 0.5
-# A member asks the leader of any of its broker groups, and the others know of nothing: again, then.
+# A member may query the leader of another broker group, which returns the normal list, so notify it
+# several times.
 RELEASE_REMINDERS = 3
 _NOBODY = "nobody"
-# 5.1.3, as its requests say it: the first that gives up what waits on a connection that is gone.
+# Version ordinal of Java 5.1.3, the first that fails pending requests on a closed connection.
 _JAVA_GIVES_UP = 439
 
 
 class NobodyOnlineError(RequestError):
-    """No member of the group is connected."""
+    """No member of the producer or consumer group is connected."""
 
     response_code = ResponseCode.SYSTEM_ERROR
 
@@ -92,7 +93,7 @@ class ConsumerNotOnlineError(RequestError):
 
 
 class ClientProcessor:
-    """Keeps the registry of clients up to date and tells members about changes."""
+    """Handlers that maintain the client registry and notify members of changes."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
         self._context = context
@@ -108,10 +109,10 @@ class ClientProcessor:
 
     @answers(Code.HEART_BEAT, at=Place.HERE, needs=[CONSUMERS_IN_BODY])
     def heartbeat(self, connection: Connection, command: Command) -> None:
-        """34: registers the client in its groups.
+        """Register the client in its producer and consumer groups.
 
         Raises:
-            DLedgerError: A name or number breaks a rule, or a limit is reached.
+            DLedgerError: A field is invalid or a limit is reached.
         """
         if len(command.body) > HEARTBEAT_BYTES_MAX:
             raise InvalidParameterError(
@@ -141,11 +142,11 @@ class ClientProcessor:
     def enrol(
         self, connection: Connection, identity: ClientIdentity, heartbeat: HeartbeatData
     ) -> None:
-        """Takes a client into its groups, or notes that it is still there.
+        """Add a client to its groups, or refresh its memberships.
 
         Raises:
-            DLedgerError: A name or number breaks a rule, a limit is reached, or a group refuses
-                what the client subscribes to.
+            DLedgerError: A field is invalid, a limit is reached, or a consumer group rejects the
+                client's subscriptions.
         """
         _check_heartbeat(heartbeat)
         self._connections[connection.id] = connection
@@ -158,14 +159,14 @@ class ClientProcessor:
             try:
                 self._register_consumer(identity, consumer, heartbeat, now_ms)
             except SubscriptionDiffersError as error:
-                # The client's other groups are none the worse for it.
+                # Still register the client in its other groups.
                 refusal = error
         if refusal is not None:
             raise refusal
 
     @answers(Code.UNREGISTER_CLIENT, at=Place.HERE, needs=[ANYBODY])
     def unregister(self, connection: Connection, command: Command) -> None:
-        """35: a client leaves a group."""
+        """Remove a client from a producer group, a consumer group or both."""
         header = command.header(UnregisterClientHeader)
         changed = self._context.clients.unregister(
             connection.id,
@@ -179,10 +180,10 @@ class ClientProcessor:
 
     @answers(Code.GET_CONSUMER_LIST_BY_GROUP, at=Place.LEADER, needs=[on_group(SEE)])
     def consumer_list(self, connection: Connection, command: Command) -> None:
-        """38: the client ids of a group's consumers, or of those of one topic. Serving leader only.
+        """Respond with a consumer group's client IDs, optionally for one topic. Leader only.
 
         Raises:
-            NobodyOnlineError: The group has no consumers.
+            GroupOfflineError: The group has no consumers.
         """
         header = command.header(GetConsumerListHeader)
         ids = self._context.clients.client_ids(header.consumer_group, header.topic)
@@ -194,14 +195,15 @@ class ClientProcessor:
 
     @answers(Code.CHECK_CLIENT_CONFIG, at=Place.HERE, needs=[SUBSCRIPTION_IN_BODY])
     def check_config(self, connection: Connection, command: Command) -> None:
-        """46: whether the broker can serve a subscription.
+        """Check that the broker can serve a subscription.
 
-        Clients of others are not asked to agree with their group: they ask before they join it.
+        The subscription is compared with the consumer group's only for dledger's clients. Other
+        clients send this request before they join the group.
 
         Raises:
-            SubscriptionDiffersError: Earlier members filter the topic in another way.
-            FilterNotSupportedError: Its filter language is neither TAG nor SQL92.
-            SubscriptionParseError: Its SQL condition makes no sense.
+            SubscriptionDiffersError: Earlier members use a different filter for the topic.
+            FilterNotSupportedError: The filter type is neither TAG nor SQL92.
+            SubscriptionParseError: The SQL condition is invalid.
         """
         body = parse_lenient_json(command.body) if command.body else None
         wanted = body.get("subscriptionData") if isinstance(body, dict) else None
@@ -214,23 +216,24 @@ class ClientProcessor:
         connection.reply(command)
 
     def connection(self, number: int) -> Connection | None:
-        """Returns a client's connection by its number."""
+        """Return a client connection by its ID, or None."""
         return self._connections.get(number)
 
     def connection_of_producer(self, client_id: str) -> Connection | None:
-        """Returns the connection over which a producer says that it is here."""
+        """Return the newest connection on which a producer is registered, or None."""
         number = self._context.clients.producer_connection_id(client_id)
         return None if number is None else self._connections.get(number)
 
     def ask_producer(
         self, group: str, code: RequestCode, ext: Mapping[str, object], body: bytes, opener: str
     ) -> bool:
-        """Asks a live producer of a group about a transaction, another one each time.
+        """Send a check-back to a live producer of a group, chosen round robin.
 
-        Only one whose user may end it: `opener` has opened it, in the topic that `ext` names.
+        Only a producer that may end the transaction qualifies. `opener` is the user that opened it,
+        and `ext` names its topic.
 
         Returns:
-            Whether there was one.
+            Whether a producer was found.
         """
         members = latest(self._context.clients.producer_members(group))
         guard, topic = self._context.guard, str(ext.get("topic", ""))
@@ -248,52 +251,52 @@ class ClientProcessor:
     # --- events -----------------------------------------------------------------------------
 
     def connection_lost(self, connection: Connection) -> None:
-        """Takes a connection out of all groups."""
+        """Remove a closed connection from all groups."""
         self._connections.pop(connection.id, None)
         self._fingerprints.pop(connection.id, None)
         for group in self._context.clients.connection_lost(connection.id):
             self._notify_later(group)
 
     def expire(self) -> None:
-        """Takes out clients that have been silent for too long."""
+        """Remove the clients whose heartbeats have expired."""
         for group in self._context.clients.expire(self._now_ms()):
             self._notify_later(group)
 
     # --- RaftListener -----------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Does nothing: the broker calls `notify_all` when it is ready for it."""
+        """Do nothing. The broker calls `notify_all` when it is ready."""
 
     def on_stopped_serving(self) -> None:
-        """Does nothing: what is due is left out when this replica does not serve."""
+        """Do nothing. A replica that is not serving schedules no new notifications."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Remembers who led before this replica."""
+        """Remember the most recent leader other than this replica."""
         if leader_id is not None and leader_id != self._context.config.replica_id:
             self._leader_before = leader_id
 
-    # --- changes of members -----------------------------------------------------------------
+    # --- membership changes -----------------------------------------------------------------
 
     def notify_all(self) -> None:
-        """Lets the members of all groups look at one another anew, under a new leader.
+        """Make all consumer groups rebalance after a leader change.
 
-        Who joined or left while there was none has not been told to anybody.
+        Membership changes that happened while there was no leader were never announced.
         """
         groups = self._context.clients.consumer_groups()
         before = self._context.raft.peer_progress().get(self._leader_before)
         if before is not None and not before["connected"]:
-            # The leader before us is gone, and with it the pulls that were parked there.
+            # The previous leader is down, and the pulls parked there are lost.
             self._released = {group for group in groups if not self._is_ordered(group)}
             self._remind(RELEASE_REMINDERS)
         for group in groups:
             self._notify_later(group)
 
     def shares_changed(self, group: str) -> None:
-        """Lets the members of a group ask for their queues again."""
+        """Notify a consumer group's members that they must request their assignments again."""
         self._notify_later(group)
 
     def close(self) -> None:
-        """Stops telling anybody anything."""
+        """Cancel all scheduled notifications."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -301,10 +304,10 @@ class ClientProcessor:
             self._reminder.cancel()
             self._reminder = None
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------
 
     def _is_ordered(self, group: str) -> bool:
-        # Members that hold locks give them back only some time after they gave their queues back.
+        # Ordered consumers release their queue locks only some time after their queues.
         prefix = group_prefix(group.encode())
         return any(True for _ in self._context.store.rows.scan(LOCKS, prefix, limit=1))
 
@@ -351,7 +354,7 @@ class ClientProcessor:
             self._notify_later(consumer.group)
 
     def _prepare_group(self, consumer: ConsumerData) -> bool:
-        """Sees to it that the group and its retry topic exist; False if it may not exist."""
+        """Start creating the group and its retry topic if needed. False if that is forbidden."""
         store = self._context.store
         group = store.group(consumer.group)
         if group is None:
@@ -391,7 +394,7 @@ class ClientProcessor:
 
 
 def _waits_in_vain(command: Command) -> bool:
-    """Whether the asking client waits for answers on a connection that is gone."""
+    """Return whether the client keeps waiting for responses on a closed connection."""
     language = language_of(command)
     gives_up = language == "JAVA" and command.version >= _JAVA_GIVES_UP
     return language != LANGUAGE and not gives_up
@@ -417,7 +420,7 @@ def _check_subscription(subscription: SubscriptionData) -> None:
 
 
 def connections_of(members: list[ClientIdentity]) -> list[ConnectionInfo]:
-    """Returns members as admin tools read them: each once, by its newest connection."""
+    """Describe members for admin tools, listing each client once by its newest connection."""
     return [
         ConnectionInfo(
             client_id=member.client_id,

@@ -1,4 +1,4 @@
-"""LOCK_BATCH_MQ (41) and UNLOCK_BATCH_MQ (42): locks for ordered consumption. Leader only."""
+"""Queue locks for ordered consumption: LOCK_BATCH_MQ and UNLOCK_BATCH_MQ. Leader only."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CLIENT_ID_LENGTH_MAX = 512
 
 
 class LockProcessor:
-    """Grants and takes back locks."""
+    """Handlers that grant and release queue locks."""
 
     def __init__(self, context: BrokerContext, clock: queue_locks.LockClock) -> None:
         self._context = context
@@ -27,11 +27,11 @@ class LockProcessor:
 
     @answers(Code.LOCK_BATCH_MQ, at=Place.LEADER, needs=[LOCKS_IN_BODY])
     async def lock(self, connection: Connection, command: Command) -> None:
-        """41: locks queues for a client, or renews its locks; answers those it now holds.
+        """Acquire or renew a client's queue locks and respond with the granted queues.
 
-        Queues of other brokers, and such as do not exist, are never held.
+        Unknown queues and queues of other broker groups are never granted.
 
-        Durability: a lock that was answered is committed; the next leader knows it.
+        Durability: a granted lock is committed before the response and survives a leader change.
         """
         body, wanted = self._wanted(command)
         granted: object = []
@@ -52,10 +52,10 @@ class LockProcessor:
 
     @answers(Code.UNLOCK_BATCH_MQ, at=Place.LEADER, needs=[LOCKS_IN_BODY])
     async def unlock(self, connection: Connection, command: Command) -> None:
-        """42: gives a client's locks back; those of others stay as they are."""
+        """Release a client's locks on the given queues. Other clients' locks are unaffected."""
         body, wanted = self._wanted(command)
         if len(wanted) < len(set(body.queues)):
-            # A leader that was replaced would not know of the others.
+            # Some queues are unknown here, which could be because this leader was deposed.
             await self._context.raft.read_barrier()
             body, wanted = self._wanted(command)
         if wanted:
@@ -69,7 +69,9 @@ class LockProcessor:
         body = decode_lock_batch(command.body)
         validate_group(body.consumer_group)
         if not 0 < len(body.client_id) <= _CLIENT_ID_LENGTH_MAX:
-            raise InvalidParameterError(f"clientId must have 1 to {_CLIENT_ID_LENGTH_MAX} letters")
+            raise InvalidParameterError(
+                f"clientId must have 1 to {_CLIENT_ID_LENGTH_MAX} characters"
+            )
         if len(body.queues) > queue_locks.QUEUES_PER_COMMAND_MAX:
             raise InvalidParameterError(
                 f"more than {queue_locks.QUEUES_PER_COMMAND_MAX} queues to lock"

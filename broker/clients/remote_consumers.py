@@ -1,7 +1,7 @@
-"""Members that are connected to another replica of the group.
+"""Fan-out of client lookups to the other replicas of the broker group.
 
-RocketMQ's remoting clients keep a connection to every replica, its 5.x clients to one. Whoever asks
-about a group, or wants to reach a member, asks one replica, which asks the others.
+RocketMQ's remoting clients connect to every replica, but its gRPC (5.x) clients connect to only
+one. A replica that needs to list or reach a group's members therefore queries the others.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from dledger.remoting.commands import Command
 
 
 class OtherReplicas:
-    """Puts a client's question to the other replicas."""
+    """Sender of a client's request to all other replicas."""
 
     def __init__(self, context: BrokerContext, remoting: RemotingClient) -> None:
         self._context = context
         self._remoting = remoting
 
     async def first(self, command: Command, timeout_s: float) -> Command | None:
-        """Returns the first answer that is a success, None without one."""
+        """Return the first successful response, or None if there is none."""
         asked = self._ask(command, timeout_s)
         try:
             for answered in asyncio.as_completed(asked):
@@ -37,13 +37,13 @@ class OtherReplicas:
                 each.cancel()
 
     async def all(self, command: Command, timeout_s: float) -> list[Command]:
-        """Returns every answer that is a success."""
+        """Return all successful responses."""
         answers = await asyncio.gather(*self._ask(command, timeout_s))
         return [answer for answer in answers if answer is not None]
 
     def _ask(self, command: Command, timeout_s: float) -> list[asyncio.Task[Command | None]]:
         if command.ext.get(EXT_FORWARDED):
-            return []  # another replica asks us all
+            return []  # the originating replica already queries all others
         fields: dict[str, object] = {**command.ext, EXT_FORWARDED: "1", **on_behalf_of(command)}
 
         async def ask(address: str) -> Command | None:
@@ -52,7 +52,7 @@ class OtherReplicas:
                     address, command.code, fields, command.body, timeout_s
                 )
             except DLedgerError:
-                return None  # it is not there, and neither are its clients
+                return None  # the replica is unreachable, and so are its clients
             return answer if answer.code == ResponseCode.SUCCESS else None
 
         own = self._context.config.replica_id

@@ -1,8 +1,8 @@
-"""Producers that are connected to another replica of the group.
+"""Requests from the leader to producers that may be connected to another replica.
 
-Clients at a group's shared address stay connected to a leader that hands over, and do not look for
-another one as long as it answers. Its successor does not know them. So what it wants of a producer
-it asks of the other replicas, and whoever holds the connection passes that on.
+After a leadership transfer, clients that use the broker group's shared address stay connected to
+the former leader for as long as it responds. The new leader does not know them, so it sends
+PASS_TO_PRODUCER to the other replicas, and the replica with the connection relays the request.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from dledger.remoting.headers import PassToProducerHeader, to_ext
 from dledger.remoting.server import Connection
 
 ANSWER_S = 3.0
-PASS_S = ANSWER_S + 0.5  # the replica in between has to say that nobody answered
-_OWN_FIELDS = "dl"  # what is ours in the request is not for the client
+PASS_S = ANSWER_S + 0.5  # leaves the relaying replica time to report a timeout
+_OWN_FIELDS = "dl"  # prefix of dledger's internal fields, which are not relayed
 _NOT_THERE = (ResponseCode.QUERY_NOT_FOUND, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
 
 
 class ProducersElsewhere:
-    """Reaches producers wherever in the group they are connected."""
+    """Sender of requests to producers on any replica of the broker group."""
 
     def __init__(
         self, context: BrokerContext, clients: ClientProcessor, remoting: RemotingClient
@@ -37,10 +37,10 @@ class ProducersElsewhere:
 
     @answers(Code.PASS_TO_PRODUCER, at=Place.HERE, needs=[SERVERS])
     async def pass_on(self, connection: Connection, command: Command) -> None:
-        """30062: sends the leader's request to a producer that is connected here.
+        """Relay the leader's request to a producer connected to this replica.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No matching producer is connected here.
         """
         header = command.header(PassToProducerHeader)
         ext: dict[str, object] = {
@@ -63,7 +63,7 @@ class ProducersElsewhere:
     async def ask_any(
         self, group: str, code: RequestCode, ext: dict[str, object], body: bytes, opener: str
     ) -> bool:
-        """Asks a live producer of a group about a transaction; returns whether there is one."""
+        """Send a check-back to a live producer of a group. Return whether one was found."""
         if self._clients.ask_producer(group, code, ext, body, opener):
             return True
         header = PassToProducerHeader(code=code, group=group, opener=opener)
@@ -72,17 +72,20 @@ class ProducersElsewhere:
     async def reply(
         self, client_id: str, ext: dict[str, object], body: bytes, replier: tuple[str, str]
     ) -> Command | None:
-        """Hands a producer the answer to its request, and returns what it says to that.
+        """Push a reply message to the requesting producer.
 
         Args:
-            client_id: The producer. None is returned if it is nowhere.
-            ext: Fields of the answer.
-            body: Its body.
-            replier: Whose answer it is, user and address; users may be nobody's concern.
+            client_id: The producer's client ID.
+            ext: The header fields of the reply.
+            body: The body of the reply.
+            replier: The replier's user name and address. The name may be empty.
+
+        Returns:
+            The producer's response, or None if it is not connected to any replica.
 
         Raises:
-            PermissionDeniedError: The replier cannot have got the request.
-            DLedgerError: It did not answer.
+            PermissionDeniedError: The replier's permissions could not have let it get the request.
+            DLedgerError: The producer did not respond.
         """
         name, host = replier
         header = PassToProducerHeader(
@@ -99,7 +102,7 @@ class ProducersElsewhere:
 
     def _check_replier(self, target: Connection, header: PassToProducerHeader) -> None:
         guard = self._context.guard
-        if guard is not None and header.replier:  # an older leader names none
+        if guard is not None and header.replier:  # leaders of older versions omit it
             topics = self._context.store.topics
             guard.check_reply(header.replier, header.replier_host, target, topics)
 
@@ -116,7 +119,7 @@ class ProducersElsewhere:
                     address, Code.PASS_TO_PRODUCER, fields, body, PASS_S
                 )
             except DLedgerError:
-                continue  # it went away meanwhile, and the producer with it
+                continue  # the replica is unreachable, and so are its producers
             if answer.code not in _NOT_THERE:
                 return answer
         return None

@@ -1,7 +1,7 @@
-"""Messages that wait for their time.
+"""Delayed messages: admission, delivery and recall.
 
-They come in through the log like others, in a topic that nobody reads (`TIMER_TOPIC` or
-`SCHEDULE_TOPIC` of `broker/names.py`). Then they wait in the state: its table `timers`
-(`store/state/timer_table.py`) keeps each whole, by the time at which the leader delivers it, since
-that part of the log may be deleted before.
+A delayed message is appended to the log in an unreadable topic (`TIMER_TOPIC` or `SCHEDULE_TOPIC`
+in `broker/names.py`). Applying it stores it in the `timers` table (`store/state/timer_table.py`),
+keyed by the time at which the leader will deliver it. The table holds the whole message, because
+retention may delete the log segment first.
 """

@@ -1,4 +1,4 @@
-"""Takes delayed messages in: where each has to wait, and whether there is room for it."""
+"""Admission of delayed messages: parking location, delivery time and capacity checks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _QUEUE_OF_PRODUCER = Struct(">QII")
 
 
 class Delays:
-    """The delay rules of one broker group with its state, clock and limits."""
+    """A broker group's delay rules, combined with its state, clock and limits."""
 
     def __init__(
         self, config: TimersSection, store: StateStore, clock: Clock, *, broker_name: str
@@ -37,11 +37,11 @@ class Delays:
         self.rules = DelayRules(levels, delay_max_ms=config.delay_max_s * 1000)
 
     def plan(self, properties: str, *, topic: str, queue_id: int) -> Parking | None:
-        """Returns where a message has to wait, None if it is to be stored at once.
+        """Return where and until when to park a message, or None if it is not delayed.
 
         Raises:
-            MessageRejectedError: A delay is not a number, or too long.
-            FlowControlError: Too many messages wait already.
+            MessageRejectedError: The delay is not a number or is too long.
+            FlowControlError: Too many delayed messages are pending.
         """
         if "DELAY" not in properties and "TIMER_DELIVER" not in properties:
             return None
@@ -53,7 +53,7 @@ class Delays:
         return parking
 
     def check_room(self) -> None:
-        """Raises FlowControlError if too many messages wait already."""
+        """Raise `FlowControlError` if the pending timers have reached a limit."""
         timers, config = self._store.timers, self._config
         if timers.count() >= config.pending_max:
             raise FlowControlError(f"timers.pending_max = {config.pending_max} is reached")
@@ -63,10 +63,10 @@ class Delays:
             )
 
     def topic_of(self, parking: Parking) -> TopicConfig:
-        """Returns the parking topic.
+        """Return the topic in which a message is parked.
 
         Raises:
-            NotCreatedYetError: The first leader has not created it yet.
+            NotCreatedYetError: The first leader has not created the topic yet.
         """
         topic = self._store.topic(parking.topic)
         if topic is None:
@@ -80,18 +80,18 @@ class Delays:
         queue_id: int,
         is_known: Callable[[SendIdentity], bool],
     ) -> SendIdentity:
-        """Returns by which a repeated send of a delayed message is known.
+        """Return the identity that deduplicates retries of a delayed send.
 
-        A producer numbers its messages for each queue; parked ones of all queues share a place. So
-        each queue a producer sends to counts as a producer of its own there. The topic counts by
-        its name, for a waiting message also enters one that was deleted and created again. Programs
-        before level 2 look for it by the topic's id.
+        A producer has one sequence per destination queue, but delayed messages for all queues share
+        a parking queue. So a separate producer ID is derived for each destination queue. The
+        derivation uses the topic's name, because a delayed message is also delivered to a
+        re-created topic. Below feature level 2 it uses the topic's ID.
 
         Args:
-            identity: As the producer gave it.
-            topic: Where the message is going.
-            queue_id: A queue of it.
-            is_known: Whether the parking place has seen a request under an identity.
+            identity: The identity that the producer sent.
+            topic: The destination topic.
+            queue_id: The destination queue.
+            is_known: Returns whether the parking queue has seen a request with an identity.
         """
         by_id = _identity(identity, topic.topic_id, queue_id)
         if self._store.level < Level.THIRD_RELEASE or is_known(by_id):
@@ -99,12 +99,12 @@ class Delays:
         return _identity(identity, 0, queue_id, topic.name)
 
     def recall_handle(self, topic: str, parking: Parking, unique_key: str) -> str:
-        """Returns with what a client can recall the message."""
+        """Return the handle with which a client can recall the message."""
         return RecallHandle(topic, self._broker_name, parking.deliver_ms, unique_key).encode()
 
 
 def parked(intake: Intake, parking: Parking) -> Intake:
-    """Returns an encoded message as it waits: due at a time, and not found by its keys."""
+    """Return a message in parked form: the due time as its tag hash, and no indexed keys."""
     message = msgspec.structs.replace(
         intake.single, tag_hash=parking.deliver_ms, unique_key=b"", keys=()
     )

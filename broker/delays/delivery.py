@@ -1,13 +1,13 @@
-"""Delivers messages whose time has come. Runs on the serving leader only.
+"""Delivery of delayed messages when they are due. Runs on the serving leader only.
 
-The pending timers are replicated state (`store.state.timer_table`); nothing of them is kept here
-but which ones are on their way: proposed, and not decided yet. A timer that is on its way is
-neither proposed again nor recalled, so that in one term each is proposed once; what an old leader
-proposed is applied or gone before a new one serves. A proposal whose outcome is not known in time
-is still in the log, and ends with the term at the latest: its timers stay on their way until then.
+Pending timers are replicated state (`store.state.timer_table`). This module tracks only the timers
+in flight: proposed but not yet resolved. An in-flight timer is neither proposed again nor recalled,
+so each timer is proposed once per term. An earlier leader's proposals are applied or discarded
+before a new leader serves. A proposal that times out may still be in the log, so its timers stay in
+flight until it is applied or the term ends.
 
-A message is never proposed before its time by this replica's clock, nor while writes are refused.
-While timers are pending, the clock is looked at once a second at least, for it may jump.
+A message is never proposed before it is due by this replica's clock, or while writes are rejected.
+The wall clock can jump, so it is checked at least once a second while timers are pending.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ RETRY_S: Final = 0.1
 
 
 class AlreadyLeavingError(NotFoundError):
-    """The message is being delivered or recalled right now."""
+    """A delivery or recall of the message is already in flight."""
 
 
 class TimerDelivery:
-    """Proposes the delivery of due timers. Satisfies `RaftListener`."""
+    """Scheduler that proposes the delivery of due timers. Implements `RaftListener`."""
 
     def __init__(
         self,
@@ -61,7 +61,6 @@ class TimerDelivery:
         gate: WriteGate,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        """Prepares the delivery; it begins when this replica serves."""
         self._store = store
         self._raft = raft
         self._appender = appender
@@ -70,7 +69,7 @@ class TimerDelivery:
         self._on_fatal = on_fatal
         self._term: int | None = None
         self._leaving: set[bytes] = set()
-        self._overdue: set[bytes] = set()  # of the leaving: the outcome is not known in time
+        self._overdue: set[bytes] = set()  # in-flight timers whose proposal is indeterminate
         self._commands_in_flight = 0
         self._handle: asyncio.TimerHandle | asyncio.Handle | None = None
         self._armed_ms = 0
@@ -79,19 +78,19 @@ class TimerDelivery:
     # --- leadership -------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Begins to deliver what is due."""
+        """Start delivering due timers."""
         self._reset(term)
         self._soon()
 
     def on_stopped_serving(self) -> None:
-        """Ends delivering; what is on its way is the next leader's to find, or done."""
+        """Stop delivering. The next leader handles any timers that remain."""
         self._reset(None)
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing: what counts is whether this replica serves."""
+        """Do nothing. Only the serving state matters."""
 
     def close(self) -> None:
-        """Ends delivering."""
+        """Stop delivering."""
         self._reset(None)
 
     def _reset(self, term: int | None) -> None:
@@ -106,24 +105,24 @@ class TimerDelivery:
     # --- events -----------------------------------------------------------------------------
 
     def parked(self, due_ms: int) -> None:
-        """Notes that a timer was added."""
+        """Reschedule the next delivery if a new timer is due earlier."""
         if self._term is not None and (self._handle is None or due_ms < self._armed_ms):
             self._arm(due_ms)
 
     def cancel(
         self, timers: Sequence[Timer], callback: Callable[[int, DLedgerError | None], None]
     ) -> None:
-        """Takes timers away, so that they are never delivered.
+        """Remove timers, so that they are never delivered.
 
         Args:
-            timers: As just read from the store.
-            callback: Called once with how many were taken away, or an error.
+            timers: Timers just read from the store.
+            callback: Called once with the number of removed timers, or an error.
 
         Raises:
-            AlreadyLeavingError: One is on its way already. Nothing was proposed.
-            DLedgerError: Refused; nothing was proposed.
+            TimerInFlightError: One of the timers is in flight. Nothing was proposed.
+            DLedgerError: The removal was rejected. Nothing was proposed.
 
-        Durability: at the callback without error, committed on a majority.
+        Durability: committed on a majority before a successful callback.
         """
         timer_keys = [timer.key for timer in timers]
         if not self._leaving.isdisjoint(timer_keys):
@@ -154,7 +153,7 @@ class TimerDelivery:
         self._handle = asyncio.get_running_loop().call_soon(self._run_guarded)
 
     def _arm(self, due_ms: int) -> None:
-        """Looks again when the next timer is due, at the latest in a second."""
+        """Schedule the next check for `due_ms`, but at most `CLOCK_CHECK_S` from now."""
         if self._handle is not None:
             self._handle.cancel()
         self._armed_ms = due_ms
@@ -174,7 +173,7 @@ class TimerDelivery:
         try:
             self._run()
         except Exception as error:
-            # Without this, messages would wait for ever behind one that cannot be read.
+            # Fatal, because an unreadable timer would block all later timers forever.
             logger.exception("delivering timers failed")
             self._on_fatal(error)
 
@@ -206,13 +205,13 @@ class TimerDelivery:
                 self._retry()
                 return
         else:
-            return  # the next decision looks again
+            return  # the next completed command resumes delivery
         next_ms = self._store.timers.next_due_ms(skip=self._leaving)
         if next_ms is not None:
             self._arm(next_ms)
 
     def _deliver(self, timers: Sequence[Timer]) -> None:
-        """Proposes to deliver timers, and to drop those whose topic is gone."""
+        """Propose delivering timers, and dropping those that cannot be delivered."""
         timer_keys: list[bytes] = []
         items: list[tuple[TopicConfig, int, list[EncodedMessage]]] = []
         dropped: list[Timer] = []
@@ -238,7 +237,7 @@ class TimerDelivery:
             self._propose(timer_keys, items)
 
     def _item(self, timer: Timer) -> tuple[TopicConfig, int, list[EncodedMessage]] | None:
-        """Returns where a timer's message goes, None if it cannot or its topic is gone."""
+        """Return a timer's topic, queue ID and message, or None if it is undeliverable."""
         try:
             delivery = delay_rules.delivered(timer.stored)
             topic = self._store.topic(delivery.topic)
@@ -263,7 +262,7 @@ class TimerDelivery:
             if error is not None:
                 logger.warning("timers not delivered: count=%d reason=%s", len(timer_keys), error)
             elif not isinstance(result, TimersDelivered) or result.messages is None:
-                raise InvariantError(f"delivering timers that were there returned {result!r}")
+                raise InvariantError(f"delivering existing timers returned {result!r}")
             else:
                 self.delivered_count += len(timer_keys)
             self._decided(term, error)
@@ -276,7 +275,7 @@ class TimerDelivery:
             raise
 
     def _decided(self, term: int | None, error: DLedgerError | None) -> None:
-        """Goes on after a command of this class's own."""
+        """Resume delivery after one of this scheduler's commands has completed."""
         if term == self._term:
             self._commands_in_flight -= 1
             if error is None:
@@ -291,7 +290,7 @@ class TimerDelivery:
     def _arrive(
         self, term: int | None, timer_keys: Sequence[bytes], error: DLedgerError | None = None
     ) -> None:
-        # After a change of leadership the sets are others, of which these are no part.
+        # A leadership change has reset the sets, so these keys are no longer in them.
         if term != self._term:
             return
         if error is None or error.definite:

@@ -1,4 +1,4 @@
-"""RECALL_MESSAGE (370): takes a delayed message back before it is delivered."""
+"""Handler for RECALL_MESSAGE, which cancels a delayed message before its delivery."""
 
 from __future__ import annotations
 
@@ -38,51 +38,51 @@ _Name: TypeAlias = tuple[str, str]  # topic and unique key
 
 
 class _Recall(NamedTuple):
-    """A recall that was proposed, and what becomes of it; no result: that is not known in time."""
+    """A proposed recall and the future of its outcome."""
 
     term: int
     outcome: asyncio.Future[DLedgerError | None]
 
 
 class RecallProcessor:
-    """Recalls messages. Runs on the serving leader only.
+    """Handler that recalls delayed messages. Runs on the serving leader only.
 
-    A client that gets no answer asks again, the next leader or this one. It is told what has become
-    of its recall, for that is remembered (`broker.replicated.recalls`); only who asks once more
-    after an answer hears that the message does not wait.
+    A client that gets no response retries, at this leader or the next. Recalls are replicated
+    (`broker.replicated.recalls`), so the retry succeeds. Only a recall that is repeated after a
+    response is told that the message is no longer waiting.
     """
 
     def __init__(self, context: BrokerContext, timers: TimerDelivery) -> None:
         self._context = context
         self._timers = timers
         self._under_way: dict[_Name, _Recall] = {}
-        # Whose recall was answered with success in which term, the oldest first.
+        # The term in which each recall got a successful response, oldest first.
         self._answered: dict[_Name, int] = {}
 
     @answers(Code.RECALL_MESSAGE, at=Place.LEADER, needs=[on_topic(PUB)])
     async def recall(self, connection: Connection, command: Command) -> None:
-        """Answers once the message will certainly not be delivered.
+        """Recall a delayed message and respond once it can no longer be delivered.
 
-        All waiting copies of one send are taken back: a producer that sends again after an
-        unknown outcome leaves several. RocketMQ's clients are also told so of a message that does
-        not wait, if it was not delivered and its time lies ahead: it will not be, either.
+        All pending copies are removed: a producer that retries an indeterminate send can leave
+        several. For RocketMQ's clients, the recall also succeeds if the message is not pending, was
+        never delivered and is due in the future.
 
         Raises:
-            NotFoundError: It was delivered, or recalled before, or never waited.
-            DLedgerError: Refused; nothing was proposed.
+            NotFoundError: The message was delivered, was already recalled or was never pending.
+            DLedgerError: The request was rejected and nothing was proposed.
         """
         header = command.header(RecallMessageHeader)
         handle = self._checked(header)
         name = handle.topic, handle.unique_key
         is_foreign = language_of(command) != LANGUAGE
         if not await self._take_back(name):
-            # A leader that was replaced would not know of it.
+            # A deposed leader might not know of the timer.
             await self._context.raft.read_barrier()
             if not await self._take_back(name):
                 self._check_gone(handle, is_foreign=is_foreign)
         answer = {"msgId": handle.unique_key}
         if is_foreign:
-            answer[Property.REGION] = REGION  # without it they write no trace
+            answer[Property.REGION] = REGION  # RocketMQ's clients need it to write a trace
         connection.reply(command, 0, answer)
         if not connection.is_closing:
             self._answered.pop(name, None)
@@ -102,10 +102,10 @@ class RecallProcessor:
         return handle
 
     async def _take_back(self, name: _Name) -> bool:
-        """Takes back what waits of a message; returns whether something did.
+        """Cancel the pending timers of a message. Return whether there were any.
 
         Raises:
-            AlreadyLeavingError: It is being delivered.
+            TimerInFlightError: The message is being delivered.
             LeadershipLostError, CommitTimeoutError: The outcome is unknown.
         """
         topic, unique_key = name
@@ -133,7 +133,7 @@ class RecallProcessor:
         def decided(count: int, error: DLedgerError | None) -> None:
             if error is None and not count:
                 error = NotFoundError("recall failed, the message is no longer waiting")
-            # One of unknown outcome may still be applied in this term.
+            # Keep an indeterminate recall: it may still be applied in this term.
             if (error is None or error.definite) and self._under_way.get(name) is recall:
                 del self._under_way[name]
             outcome.set_result(error)
@@ -144,7 +144,7 @@ class RecallProcessor:
         return outcome
 
     def _check_gone(self, handle: RecallHandle, *, is_foreign: bool) -> None:
-        """Raises unless a message that does not wait may count as recalled by this request."""
+        """Raise unless the recall of a message that is not pending counts as a success."""
         store, name = self._context.store, (handle.topic, handle.unique_key)
         topic = store.topic(handle.topic)
         if topic is None:
@@ -152,7 +152,7 @@ class RecallProcessor:
         if was_recalled(store.rows, *name):
             if is_foreign or self._answered.get(name) != self._context.raft.term:
                 return
-        # This clock may be behind that of a leader that has delivered it.
+        # Check the key index too: an earlier leader with a faster clock may have delivered it.
         elif (
             is_foreign
             and handle.deliver_ms > self._context.clock.wall_ms()

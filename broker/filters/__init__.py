@@ -1,1 +1,1 @@
-"""Which messages a subscription wants: by tag or by condition."""
+"""Subscription filters: tag expressions and SQL92 conditions."""

@@ -1,15 +1,19 @@
-"""SQL92 filters: a condition on a message's properties, compiled once per expression. Pure.
+"""SQL92 filters on message properties, compiled once per expression.
 
-Logic has three values: a comparison with a property that is missing, or that cannot be read as the
-number it is compared with, is *unknown*; `NOT` of unknown is unknown, and a message passes only if
-the whole is true. Properties are texts; compared with a number, or by order, they are read as one.
+The logic is three-valued. A comparison is *unknown* if a property is missing or cannot be parsed as
+the number it is compared with. `NOT` of unknown is unknown. A message passes only if the whole
+condition is true. Properties are strings; they are parsed as numbers when compared with a number or
+with an ordering operator.
 
-Source: RocketMQ `SelectorParser.jj`, `ComparisonExpression`. We differ where the original departs
-from SQL: `NOT` binds weaker than comparisons, `a = b` is unknown and not true when both are
-missing, and a property that is no number makes one comparison unknown instead of ending the whole
-evaluation.
+Source: RocketMQ `SelectorParser.jj`, `ComparisonExpression`. Where RocketMQ departs from SQL, this
+module follows SQL:
 
-Cost: parsing is about 20 microseconds a word, so expressions are short; evaluating is a few calls.
+* `NOT` has lower precedence than comparisons.
+* `a = b` is unknown, not true, if both properties are missing.
+* A non-numeric property makes one comparison unknown instead of aborting the evaluation.
+
+Cost: parsing takes about 20 microseconds per token, hence the length limit. Evaluation takes a few
+calls.
 """
 
 from __future__ import annotations
@@ -102,13 +106,13 @@ _TEXT_TESTS: Final[dict[str, Callable[[str, str], bool]]] = {
 
 
 class _Node(NamedTuple):
-    """A part of a condition.
+    """A compiled subexpression.
 
     Attributes:
-        evaluate: Its value for some properties; None is unknown.
-        kind: What it is, for the rules on what may be compared with what: `property`, `number`,
-            `text`, `truth` (a literal), `null` or `condition`.
-        depth: Of nested calls.
+        evaluate: Computes its value from a message's properties. None means unknown.
+        kind: Its type for operand checks: `property`, `number`, `text`, `truth` (a boolean
+            literal), `null` or `condition`.
+        depth: The depth of nested calls during evaluation.
     """
 
     evaluate: _Evaluate
@@ -127,11 +131,11 @@ class SqlFilter:
         self._evaluate = evaluate
 
     def matches(self, properties: Properties) -> bool:
-        """Whether a message with these properties passes; unknown does not."""
+        """Return whether the condition is true, rather than false or unknown."""
         return self._evaluate(properties) is True
 
     def matches_raw(self, raw: bytes) -> bool:
-        """Whether a message with this stored properties string passes."""
+        """Return whether the condition is true for properties in stored form."""
         return self._evaluate(decode_properties(raw)) is True
 
     def __repr__(self) -> str:
@@ -139,11 +143,11 @@ class SqlFilter:
 
 
 class _Refusal(Exception):
-    """The text parses, but what it says makes no sense."""
+    """The expression is syntactically valid but semantically invalid."""
 
 
 def _number(value: Value) -> int | float | None:
-    """Returns what a value is as a number; None for what is none."""
+    """Return a value as a number, or None if it is not numeric."""
     if isinstance(value, str):
         if len(value) > NUMBER_LENGTH_MAX or not _NUMBER.fullmatch(value):
             return None
@@ -174,7 +178,7 @@ def _inverse(value: Value) -> bool | None:
 
 
 class _Compiler:
-    """Makes nodes while the parser reduces, so nothing here recurses over the text."""
+    """Parser callbacks that build nodes on each reduction, which avoids recursion."""
 
     def start(self, items: list[_Node]) -> _Node:
         return items[0]
@@ -240,7 +244,9 @@ class _Compiler:
         if low.kind == high.kind == "number":
             first, last = _number(low.value), _number(high.value)
             if first is not None and last is not None and first > last:
-                raise _Refusal(f"BETWEEN {first} AND {last}: the first must not be the larger")
+                raise _Refusal(
+                    f"BETWEEN {first} AND {last}: the lower bound must not exceed the upper bound"
+                )
         if is_inverted:
             return self.or_([_compared(value, "<", low), _compared(value, ">", high)])
         return self.and_([_compared(value, ">=", low), _compared(value, "<=", high)])
@@ -329,11 +335,11 @@ def _deeper(evaluate: _Evaluate, *inner: _Node) -> _Node:
 
 
 def _condition(node: _Node) -> _Node:
-    """Returns a node as a condition: of literals only TRUE, FALSE and NULL are one."""
+    """Convert a node to a condition. The only valid literals are TRUE, FALSE and NULL."""
     if node.kind in ("condition", "truth", "null"):
         return node
     if node.kind != "property":
-        raise _Refusal(f"{node.value!r} is no condition")
+        raise _Refusal(f"{node.value!r} is not a condition")
     evaluate = node.evaluate
     return _Node(lambda properties: _truth(evaluate(properties)), "condition", node.depth + 1)
 
@@ -375,7 +381,9 @@ def _number_of(node: _Node) -> _Node:
 
 def _short(token: lark.Token) -> str:
     if len(token) > NUMBER_LENGTH_MAX:
-        raise _Refusal(f"a number of {len(token)} characters")
+        raise _Refusal(
+            f"a number of {len(token)} characters exceeds the limit of {NUMBER_LENGTH_MAX}"
+        )
     return str(token)
 
 
@@ -385,24 +393,23 @@ def _unquoted(token: str) -> str:
 
 @functools.cache
 def _parser() -> lark.Lark:
-    import lark  # with the first condition: it takes 1.5 MB, and most brokers see none
+    import lark  # lazily: it takes 1.5 MB, and most brokers never see an SQL filter
 
     class Transformer(_Compiler, lark.Transformer[lark.Token, _Node]):
         pass
 
-    # The basic lexer: keywords are reserved everywhere, as they are in the original.
+    # With the basic lexer, keywords are reserved everywhere, as in RocketMQ.
     return lark.Lark(_GRAMMAR, parser="lalr", lexer="basic", transformer=Transformer())
 
 
 @functools.lru_cache(maxsize=1024)
 def compile_sql(expression: str) -> SqlFilter:
-    """Returns the compiled condition; the same object for the same text.
+    """Compile an SQL92 filter. Results are cached by expression.
 
     Raises:
-        SubscriptionParseError: Not a condition of the grammar, too long or too deep; the text
-            says where.
+        SubscriptionParseError: The expression is invalid, too long or too deeply nested.
     """
-    parser = SPARE.use(_parser)  # its library is read from files
+    parser = SPARE.use(_parser)  # importing lark needs file descriptors
     from lark.exceptions import UnexpectedInput, VisitError
 
     if len(expression) > EXPRESSION_LENGTH_MAX:
@@ -410,10 +417,10 @@ def compile_sql(expression: str) -> SqlFilter:
             f"SQL filter of {len(expression)} characters exceeds {EXPRESSION_LENGTH_MAX}"
         )
     try:
-        # The transformer makes the tree while it is parsed, which the types of lark do not say.
+        # With an inline transformer, `parse` returns a node, contrary to lark's type hints.
         node: object = parser.parse(expression)
         if not isinstance(node, _Node):
-            raise _Refusal("no condition")
+            raise _Refusal("not a condition")
         return SqlFilter(expression, _condition(node).evaluate)
     except _Refusal as error:
         raise SubscriptionParseError(f"SQL filter {expression!r}: {error}") from None

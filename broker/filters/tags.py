@@ -1,8 +1,8 @@
-"""Tag filters, first of two stages, and which filter languages there are. Pure.
+"""The broker's stage of tag filtering, and the supported filter types. No I/O.
 
-The broker compares the tag hash in each ConsumeQueue unit with the hashes the consumer asked for;
-the consumer compares the tags themselves (`dledger/client/consumer/filters.py`), since hashes
-collide. Filtered messages still move the consumer on.
+The broker compares the tag hash in each ConsumeQueue unit with the subscribed hashes. Hashes can
+collide, so the consumer then compares the tags themselves (`dledger/client/consumer/filters.py`).
+Filtered messages still advance the consumer's offset.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ TAG, SQL = "TAG", "SQL92"
 TAGS_MAX = 1024
 EXPRESSION_LENGTH_MAX = 64 * 1024
 
-# Which tag hashes pass; None: everything does.
+# The accepted tag hashes. None accepts all.
 TagCodes = frozenset[int] | None
 
 
 class SubscriptionParseError(RequestError):
-    """A filter expression makes no sense."""
+    """A filter expression is invalid."""
 
     response_code = ResponseCode.SUBSCRIPTION_PARSE_FAILED
 
 
 class FilterNotSupportedError(RequestError):
-    """A filter language that this broker does not have."""
+    """The filter type is not supported."""
 
     response_code = ResponseCode.SYSTEM_ERROR
 
 
 @functools.lru_cache(maxsize=1024)
 def parse_tag_expression(expression: str) -> TagCodes:
-    """Returns the hashes of the tags in `a || b`; None for `*` and for nothing.
+    """Return the tag hashes of an expression such as `a || b`, or None for `*` or "".
 
     Raises:
-        SubscriptionParseError: Only separators, or too many or too long.
+        SubscriptionParseError: The expression is too long, or has no tags or too many.
     """
     if len(expression) > EXPRESSION_LENGTH_MAX:
         raise SubscriptionParseError(
@@ -59,15 +59,15 @@ def parse_tag_expression(expression: str) -> TagCodes:
 
 
 def tag_codes(codes: Iterable[int]) -> TagCodes:
-    """Returns hashes as signed 32-bit numbers, as ConsumeQueue units hold them."""
+    """Return hashes as signed 32-bit integers, as stored in ConsumeQueue units."""
     return frozenset(((code & 0xFFFF_FFFF) ^ 0x8000_0000) - 0x8000_0000 for code in codes)
 
 
 def subscription_codes(expression: str, tags: Iterable[str], codes: Iterable[int]) -> TagCodes:
-    """Returns what a subscription from a heartbeat lets pass.
+    """Return the tag hashes accepted by a subscription from a heartbeat.
 
-    The expression decides when it can be read; the code set of the client is the fallback for
-    clients that send none. Both are bounded by `check_subscription_size`.
+    The expression takes precedence. `tags` and `codes` are the fallback for clients that send no
+    expression. `check_subscription_size` bounds both.
     """
     if expression and trim(expression) != ALL:
         return parse_tag_expression(expression)
@@ -78,10 +78,10 @@ def subscription_codes(expression: str, tags: Iterable[str], codes: Iterable[int
 
 
 def is_sql(expression_type: str) -> bool:
-    """Tells whether an expression is a condition in SQL92 rather than tags; missing means tags.
+    """Return True for the SQL92 filter type, and False for TAG or an empty type.
 
     Raises:
-        FilterNotSupportedError: It is neither.
+        FilterNotSupportedError: The type is unknown.
     """
     if expression_type == SQL:
         return True
@@ -93,6 +93,6 @@ def is_sql(expression_type: str) -> bool:
 
 
 def check_subscription_size(topic: str, tag_count: int) -> None:
-    """Raises `InvalidParameterError` for a subscription with too many tags."""
+    """Raise `InvalidParameterError` if a subscription has too many tags."""
     if tag_count > TAGS_MAX:
         raise InvalidParameterError(f"subscription of {topic} names more than {TAGS_MAX} tags")

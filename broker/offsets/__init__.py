@@ -1,6 +1,6 @@
-"""How far consumer groups are: committed, asked for, moved.
+"""Committing, querying and resetting consumer offsets.
 
-A commit is an entry of the log; what it makes stands on each replica in the table
-`consumer_offsets` of the state (`store/state/keys.py`). Broadcasting consumers keep theirs in a
-file of their own (`dledger/client/consumer/local_offsets.py`).
+An offset commit is a log entry, which each replica applies to the `consumer_offsets` table
+(`store/state/keys.py`). Broadcasting consumers keep their offsets in a local file instead
+(`dledger/client/consumer/local_offsets.py`).
 """

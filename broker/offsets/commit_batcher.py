@@ -1,9 +1,11 @@
-"""Gathers consumer offsets, so that many commits become one log entry.
+"""Batching of consumer offset commits into log entries.
 
-Consumers commit often and each commit is small. What arrives within a few milliseconds goes into
-one COMMIT_OFFSETS entry; of several offsets for one queue the last counts, and everybody who waits
-is answered when the entry is applied. Whoever proposes something else that moves groups, or hands
-a request on to another leader, has what was gathered go ahead (`flush`), for it came first.
+Commits are small and frequent, so those that arrive within a few milliseconds share one
+COMMIT_OFFSETS entry. The last offset for each queue wins. All callers are notified when the entry
+is applied.
+
+To preserve order, call `flush` before proposing any other command that changes consumer offsets,
+and before redirecting a request to another leader.
 """
 
 from __future__ import annotations
@@ -19,23 +21,23 @@ from dledger.errors import DLedgerError, FlowControlError
 
 logger = logging.getLogger(__name__)
 
-# Well below what one command may hold; reaching it proposes at once.
+# A batch of this size is proposed at once. Well below the limit of one command.
 GATHER_MAX = 4096
 WAITERS_MAX = 65_536
 
 Committed = Callable[[DLedgerError | None], None]
-_Queue = tuple[str, str, int]  # group, topic, queue id
+_Queue = tuple[str, str, int]  # consumer group, topic, queue ID
 
 
 class OffsetCommits:
-    """Consumer offsets on their way into the log."""
+    """Batcher of consumer offset commits."""
 
     def __init__(self, raft: RaftView, gate: WriteGate, *, gather_ms: float) -> None:
         self._raft = raft
         self._gate = gate
         self._gather_s = gather_ms / 1000
         self._offsets: dict[_Queue, int] = {}
-        self._proposed: dict[_Queue, dict[_Queue, int]] = {}  # in which entry each queue was last
+        self._proposed: dict[_Queue, dict[_Queue, int]] = {}  # the latest proposal for each queue
         self._waiters: list[Committed] = []
         self._waiting = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -43,22 +45,18 @@ class OffsetCommits:
     def add(
         self, group: str, topic: str, queue_id: int, offset: int, callback: Committed | None = None
     ) -> None:
-        """Takes one offset, already checked.
+        """Add a validated offset to the pending batch.
 
-        Args:
-            group: Consumer group.
-            topic: Topic.
-            queue_id: Queue of the topic.
-            offset: Next queue offset to consume.
-            callback: Gets None when the offset is committed and applied, or the error.
+        `offset` is the next queue offset to consume. `callback` receives None when it is committed
+        and applied, or else the error.
 
         Raises:
-            NotLeaderError, DiskFullError, FlowControlError: Refused; nothing was taken.
+            NotLeaderError, DiskFullError, FlowControlError: Rejected; nothing was added.
         """
         self._gate.check()
         if callback is not None:
             if self._waiting >= WAITERS_MAX:
-                raise FlowControlError(f"{WAITERS_MAX} offset commits are under way")
+                raise FlowControlError(f"{WAITERS_MAX} offset commits are in flight; retry later")
             self._waiting += 1
             self._waiters.append(callback)
         self._offsets[group, topic, queue_id] = offset
@@ -68,16 +66,16 @@ class OffsetCommits:
             self._timer = asyncio.get_running_loop().call_later(self._gather_s, self.flush)
 
     def under_way(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Returns the newest offset that was taken for a queue and is not applied yet, or None."""
+        """Return the newest accepted offset of a queue that is not applied yet, or None."""
         queue = group, topic, queue_id
         return self._offsets.get(queue, self._proposed.get(queue, {}).get(queue))
 
     def overtaken(self, group: str, topic: str, queue_id: int) -> None:
-        """Notes that what was proposed for a queue will not be stored: a reset came before it."""
+        """Forget a queue's proposed offset, which an earlier reset will cause to be ignored."""
         self._proposed.pop((group, topic, queue_id), None)
 
     def flush(self) -> None:
-        """Proposes what has gathered."""
+        """Propose the pending batch."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -104,5 +102,5 @@ class OffsetCommits:
             done(None, error)
 
     def close(self) -> None:
-        """Proposes the rest and stops the timer."""
+        """Propose the pending batch and stop the timer."""
         self.flush()

@@ -1,7 +1,7 @@
-"""Consumer offsets (14, 15) and the offsets of queues (29, 30, 31, 32). Serving leader only.
+"""Handlers for consumer offsets and queue offsets. Serving leader only.
 
-What a client asks here decides where it begins to read, so the answers that may not be stale
-(14 and 30) are given only after a majority has confirmed that this replica still leads.
+QUERY_CONSUMER_OFFSET and GET_MAX_OFFSET determine where a client starts reading and must not be
+stale. They are served only after a majority has confirmed this replica's leadership.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from dledger.remoting.server import Connection
 
 
 class OffsetProcessor:
-    """Answers questions for offsets and takes consumer offsets."""
+    """Handlers that query offsets and commit consumer offsets."""
 
     def __init__(
         self,
@@ -54,16 +54,7 @@ class OffsetProcessor:
         *,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
-        """Prepares the processor.
-
-        Args:
-            context: The broker's parts.
-            catalog: Topics and groups.
-            commits: Gathers consumer offsets.
-            reader: Reads stored messages.
-            resets: Which groups have still to move.
-            redirect: Takes a request that had no effect because this replica stopped leading.
-        """
+        """`redirect` receives requests that had no effect because leadership was lost."""
         self._redirect = redirect
         self._context = context
         self._catalog = catalog
@@ -73,12 +64,15 @@ class OffsetProcessor:
 
     @answers(Code.QUERY_CONSUMER_OFFSET, at=Place.LEADER, needs=[on_group(SEE), on_topic(SEE)])
     async def query_consumer_offset(self, connection: Connection, command: Command) -> None:
-        """14: the next offset a group will consume.
+        """Respond with the next offset that a consumer group will consume.
+
+        Without a stored offset there are two fallbacks. A young queue (see
+        `BrokerConfig.young_queue_bytes`) yields its first offset, as RocketMQ's clients expect. A
+        group that starts at the latest message gets the end offset at the time it subscribed,
+        because its clients would query the end too late.
 
         Raises:
-            NotFoundError: None is stored. Not so for the beginning of a young queue, where
-                clients of RocketMQ expect it; see `BrokerConfig.young_queue_bytes`. Nor for groups
-                that begin at the end: of where that is, their clients would ask too late.
+            NotFoundError: No offset is stored and neither fallback applies.
         """
         header = command.header(QueryConsumerOffsetHeader)
         await self._context.raft.read_barrier()
@@ -96,13 +90,16 @@ class OffsetProcessor:
 
     @answers(Code.UPDATE_CONSUMER_OFFSET, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def update_consumer_offset(self, connection: Connection, command: Command) -> None:
-        """15: stores the next offset a group will consume; going back is allowed.
+        """Commit the next offset that a consumer group will consume. It may move backwards.
 
-        A commit from before a reset that is still to be followed, or from before the topic was
-        deleted and created again, is ignored, with success; so is one that EXT_ONLY rules out.
+        These commits succeed but have no effect:
+
+        * a commit that predates a pending offset reset
+        * a commit for an earlier generation of a re-created topic
+        * a commit that its EXT_ONLY condition rules out
 
         Raises:
-            DLedgerError: Refused.
+            DLedgerError: The request was rejected.
         """
         header = command.header(UpdateConsumerOffsetHeader)
         topic = self._topic(header.topic)
@@ -125,7 +122,7 @@ class OffsetProcessor:
         def with_group(group: GroupConfig | None, error: DLedgerError | None) -> None:
             nonlocal offset
             if group is None:
-                # Whether the group will exist may be unknown; the offset certainly is not stored.
+                # The group's creation may be indeterminate, but the offset was not stored.
                 committed(definite_failure(error, f"group {header.consumer_group}"))
                 return
             place = group.name, topic.name, header.queue_id
@@ -133,7 +130,7 @@ class OffsetProcessor:
                 ahead = self._commits.under_way(*place)
                 known = self._context.store.consumer_offset(*place) if ahead is None else ahead
                 if known is not None and (command.ext[EXT_ONLY] == ONLY_FIRST or offset <= known):
-                    offset = known  # which is stored when this is answered
+                    offset = known  # commit it again, so that it is durable before the response
             try:
                 self._commits.add(*place, offset, committed)
             except DLedgerError as refused:
@@ -147,7 +144,7 @@ class OffsetProcessor:
         self._catalog.ensure_group(name, with_group)
 
     async def _ignore(self, connection: Connection, command: Command) -> None:
-        """Answers a commit that is outdated, unless that was decided by a replaced leader."""
+        """Respond to an outdated commit with success, after confirming leadership."""
         try:
             await self._context.raft.read_barrier()
         except NotLeaderError:
@@ -158,11 +155,11 @@ class OffsetProcessor:
             connection.reply(command)
 
     def commit_from_pull(self, group: str, topic: str, queue_id: int, offset: int) -> None:
-        """Takes the offset that a pull carries. Best effort: the pull matters more.
+        """Commit the offset carried by a pull, on a best-effort basis.
 
-        Pulls repeat the same offset many times; only a new one costs an entry. A lower one is
-        ignored: it was overtaken by a commit, on another way. Clients that go back say so with a
-        commit, all of them: RocketMQ's store an offset that was reset, or corrected, at once.
+        Pulls repeat the same offset many times, so only a higher offset is proposed. A lower offset
+        has been superseded by an explicit commit. All clients commit explicitly to move backwards:
+        RocketMQ's commit a reset or corrected offset immediately.
         """
         if not self._context.raft.is_serving or self._context.store.group(group) is None:
             return
@@ -185,7 +182,7 @@ class OffsetProcessor:
 
     @answers(Code.GET_MAX_OFFSET, at=Place.LEADER, needs=[on_topic(USE)])
     async def max_offset(self, connection: Connection, command: Command) -> None:
-        """30: the offset of the next message."""
+        """Respond with the offset that a queue's next message will get."""
         header = command.header(GetMaxOffsetHeader)
         await self._context.raft.read_barrier()
         _, offset_max = self._bounds(header.topic, header.queue_id)
@@ -194,14 +191,14 @@ class OffsetProcessor:
 
     @answers(Code.GET_MIN_OFFSET, at=Place.LEADER, needs=[on_topic(USE)])
     def min_offset(self, connection: Connection, command: Command) -> None:
-        """31: the offset of the oldest message held."""
+        """Respond with the offset of a queue's oldest retained message."""
         header = command.header(GetMinOffsetHeader)
         offset_min, _ = self._bounds(header.topic, header.queue_id)
         connection.reply(command, 0, {"offset": str(offset_min)})
 
     @answers(Code.SEARCH_OFFSET_BY_TIMESTAMP, at=Place.LEADER, needs=[on_topic(USE)])
     def search_by_time(self, connection: Connection, command: Command) -> None:
-        """29: the offset that belongs to a store timestamp."""
+        """Respond with the queue offset for a store timestamp."""
         header = command.header(SearchOffsetHeader)
         topic = self._topic(header.topic)
         _check_queue(topic, header.queue_id, topic.read_queue_count)
@@ -213,7 +210,7 @@ class OffsetProcessor:
 
     @answers(Code.GET_EARLIEST_MESSAGE_STORE_TIME, at=Place.LEADER, needs=[on_topic(USE)])
     def earliest_store_time(self, connection: Connection, command: Command) -> None:
-        """32: when the oldest message of a queue was stored; -1 for an empty queue."""
+        """Respond with the store time of a queue's oldest message, or -1 if it is empty."""
         header = command.header(GetEarliestStoreTimeHeader)
         offset_min, _ = self._bounds(header.topic, header.queue_id)
         topic = self._topic(header.topic)
@@ -225,9 +222,9 @@ class OffsetProcessor:
         return None if topic is None else self._resets.target((group, topic.topic_id, queue_id))
 
     def _is_outdated(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> bool:
-        """Tells whether a commit is older than a reset, or belongs to an earlier life of the topic.
+        """Return whether a commit predates a reset or belongs to an earlier topic generation.
 
-        One of the very offset that a reset leads to has followed it.
+        A commit of exactly the reset's target offset completes the reset.
         """
         store = self._context.store
         target = self._resets.target((group, topic.topic_id, queue_id))
@@ -240,7 +237,7 @@ class OffsetProcessor:
         return False
 
     def _young_beginning(self, name: str, queue_id: int) -> int | None:
-        """Returns the first offset of a queue that has not grown far from it yet."""
+        """Return the first offset of a queue if the queue is young, else None."""
         store = self._context.store
         topic = store.topic(name)
         if topic is None:
@@ -251,7 +248,7 @@ class OffsetProcessor:
         return first if is_young else None
 
     def _end_at_start(self, group: str, name: str, queue_id: int) -> int | None:
-        """Returns where a queue ended when a group came that wants to begin there."""
+        """Return a queue's end offset when the group subscribed, if it starts at the latest."""
         context, topic = self._context, self._context.store.topic(name)
         entry = context.clients.consumer_group(group)
         at_ms = came_ms(context, group, name)

@@ -1,4 +1,4 @@
-"""INVOKE_BROKER_TO_RESET_OFFSET (222) and CLONE_GROUP_OFFSET (314). Serving leader only."""
+"""Handlers for INVOKE_BROKER_TO_RESET_OFFSET and CLONE_GROUP_OFFSET. Serving leader only."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LATEST = -1
 
 
 class ResetProcessor:
-    """Moves consumer groups."""
+    """Handlers that reset the offsets of consumer groups."""
 
     def __init__(
         self,
@@ -54,17 +54,17 @@ class ResetProcessor:
         needs=[on_group(MAKE, "group"), on_topic(USE)],
     )
     async def reset(self, connection: Connection, command: Command) -> None:
-        """222: moves a group in all queues of a topic, or in one, and says where to.
+        """Reset a consumer group in one or all queues of a topic and respond with the offsets.
 
-        The offset is that of the first message stored at or after `timestamp` (-1: the end), or
-        `offset` if one is given for one queue. Members follow with their next pull, at the latest;
-        none need be online.
+        The target is the first message stored at or after `timestamp` (-1 means the end of the
+        queue), or an explicit `offset` for a single queue. Consumers need not be online: they move
+        with their next pull at the latest.
 
         Raises:
-            TopicNotFoundError, GroupNotFoundError: There is none.
-            InvalidParameterError: No such queue, an offset outside, or a broadcasting group.
+            TopicNotFoundError, GroupNotFoundError: The topic or group does not exist.
+            InvalidParameterError: The queue or offset is out of range, or the group broadcasts.
 
-        Durability: committed on a majority and applied here when answered.
+        Durability: committed on a majority and applied here before the response.
         """
         header = command.header(ResetOffsetHeader)
         topic = self._context.store.topic(header.topic)
@@ -78,7 +78,9 @@ class ResetProcessor:
             queue_ids = [header.queue_id]
         explicit = header.offset if header.offset is not None and header.offset >= 0 else None
         if explicit is not None and len(queue_ids) != 1:
-            raise InvalidParameterError("an offset needs a queue id")
+            raise InvalidParameterError(
+                f"offset {explicit} needs a queue id: an offset applies to one queue only"
+            )
         targets = [
             (queue_id, self._target(topic, queue_id, header.timestamp_ms, explicit))
             for queue_id in queue_ids
@@ -95,14 +97,14 @@ class ResetProcessor:
         needs=[on_group(SEE, "srcGroup"), on_group(MAKE, "destGroup")],
     )
     async def clone(self, connection: Connection, command: Command) -> None:
-        """314: moves a group to where another one is, in one topic or all.
+        """Copy one consumer group's offsets to another, for one topic or all.
 
-        Topics that the source's members online do not subscribe to are left out, unless `offline`.
+        Unless `offline` is set, skip topics that the source's online members do not subscribe to.
         """
         header = command.header(CloneGroupOffsetHeader)
         validate_group(header.source_group)
         self._check_group(header.target_group)
-        # A leader that was replaced would not know where the source is, if it is anywhere.
+        # A deposed leader could have stale offsets for the source group, or none.
         await self._context.raft.read_barrier()
         online = self._context.clients.consumer_group(header.source_group)
         by_topic: dict[str, list[tuple[int, int]]] = {}
@@ -120,7 +122,7 @@ class ResetProcessor:
     async def _propose(self, group: str, topic: str, targets: list[tuple[int, int]]) -> None:
         self._context.gate.check()
         self._catalog.ensure_group_soon(group)
-        self._commits.flush()  # what came before the reset must not undo it
+        self._commits.flush()  # earlier commits must not undo the reset
         await self._context.raft.submit(encode_entry(ResetOffsets(group, topic, targets)))
         logger.info("offsets reset: group=%s topic=%s targets=%s", group, topic, targets[:64])
 
@@ -141,8 +143,8 @@ class ResetProcessor:
         if explicit is not None:
             if not offset_min <= explicit <= offset_max:
                 raise InvalidParameterError(
-                    f"offset {explicit} of queue {queue_id} lies outside "
-                    f"[{offset_min}, {offset_max}]"
+                    f"invalid offset {explicit} for queue {queue_id}: expected "
+                    f"{offset_min} to {offset_max}"
                 )
             return explicit
         if timestamp_ms == LATEST:
@@ -156,9 +158,9 @@ class ResetProcessor:
         def done(_result: object, error: DLedgerError | None) -> None:
             self.pending.settled(key, offset)
             if error is not None:
-                logger.info("a reset stays pending: group=%s reason=%s", group, error)
+                logger.info("offset reset remains pending: group=%s reason=%s", group, error)
 
-        self._commits.flush()  # of before the member came
+        self._commits.flush()  # commits made before the consumer reached the target
         topic = self._context.store.topic_by_id(topic_id)
         if topic is not None:
             self._commits.overtaken(group, topic.name, queue_id)

@@ -1,1 +1,1 @@
-"""Taking messages for a time without owning their queue."""
+"""Pop consumption: consumers lease individual messages instead of owning queues."""

@@ -1,15 +1,12 @@
-"""ACK_MESSAGE (200051), BATCH_ACK_MESSAGE (200151) and CHANGE_MESSAGE_INVISIBLETIME (200053).
+"""Handlers that acknowledge, extend or dead-letter popped messages. Serving leader only.
 
-Serving leader only. A handle that is no longer the message's newest is answered with 208
-(NO_MESSAGE), which clients take for "does not exist". Acknowledging what is done already succeeds.
+ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME reject a superseded receipt handle
+with NO_MESSAGE, which clients read as "does not exist". BURY_POPPED, a dledger extension,
+dead-letters a message and acknowledges it in one log entry. Acknowledging or dead-lettering a
+message that is already acknowledged succeeds.
 
-Source: RocketMQ `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`. We differ: a stale handle is
-refused; there it is accepted and has no effect.
-
-BURY_POPPED (30071): a consumer gives up a message that it has. Serving leader only.
-
-The message goes to the dead letters of its group and is done with, by one entry. Asking again for
-what is done succeeds, as with acknowledgements.
+Source: RocketMQ `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`. RocketMQ accepts a stale
+handle and ignores it.
 """
 
 from __future__ import annotations
@@ -65,13 +62,13 @@ PATIENCE_MAX_MS: Final = 200
 
 
 class StaleHandleError(RequestError):
-    """The message was given out again, or is done with. Nothing was done."""
+    """The message was redelivered or already acknowledged. The request had no effect."""
 
     response_code = ResponseCode.NO_MESSAGE
 
 
 class PartlyAcknowledgedError(RequestError):
-    """Of a batch, some messages are acknowledged and others are not, for the reason given."""
+    """Only some of the handles in a batch were acknowledged."""
 
     definite = False
 
@@ -81,7 +78,7 @@ class PartlyAcknowledgedError(RequestError):
 
 
 class PopAckProcessor:
-    """Ends and prolongs what was given out."""
+    """Handlers that acknowledge popped messages or change their invisibility time."""
 
     def __init__(
         self,
@@ -94,16 +91,16 @@ class PopAckProcessor:
         on_visibility: Callable[[str], None],
         redirect: Callable[[Connection, Command], None],
     ) -> None:
-        """Prepares the processor.
+        """Create the handlers.
 
         Args:
-            context: The broker's parts.
-            acks: Gathers acknowledgements.
-            dead_letters: What must not be acknowledged any more.
-            under_way: Gets what is changed.
-            on_acknowledged: Called with a topic of which less is out than before.
-            on_visibility: Called with a topic of which more can be popped than before.
-            redirect: Takes a request that had no effect because this replica stopped leading.
+            context: The broker context.
+            acks: The batcher of acknowledgements.
+            dead_letters: Knows the messages being dead-lettered, which cannot be acknowledged.
+            under_way: Tracks the messages whose visibility is being changed.
+            on_acknowledged: Called with a topic that now has fewer unacked messages.
+            on_visibility: Called with a topic in which more messages may be visible.
+            redirect: Receives requests that had no effect because leadership was lost.
         """
         self._context = context
         self._acks = acks
@@ -115,12 +112,12 @@ class PopAckProcessor:
 
     @answers(Code.ACK_MESSAGE, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def ack(self, connection: Connection, command: Command) -> None:
-        """200051: one message is processed.
+        """Acknowledge one message.
 
         Raises:
-            DLedgerError: Refused; nothing was proposed.
+            DLedgerError: The request was rejected and nothing was proposed.
 
-        Durability: when answered with success, committed on a majority.
+        Durability: committed on a majority before a successful response.
         """
         header = command.header(AckMessageHeader)
         handle = decode_receipt(header.handle, header.queue_offset)
@@ -136,16 +133,18 @@ class PopAckProcessor:
 
     @answers(Code.BATCH_ACK_MESSAGE, at=Place.LEADER, needs=[ACKS_IN_BODY])
     def batch_ack(self, connection: Connection, command: Command) -> None:
-        """200151: several are; success only if none of their handles is stale.
+        """Acknowledge several messages. The request succeeds only if no handle is stale.
+
+        With EXT_PATIENCE_MS the client lets the batch linger, to share a log entry with others.
 
         Raises:
-            DLedgerError: Refused; nothing was proposed.
+            DLedgerError: The request was rejected and nothing was proposed.
 
-        Durability: as `ack`. Who is patient may wait for the answer a little longer.
+        Durability: as for `ack`.
         """
         body = decode_batch_ack(command.body)
         if not body.acks:
-            raise InvalidParameterError("a batch of no acknowledgements")
+            raise InvalidParameterError("empty acknowledgement batch: expected at least one entry")
         acks = [self._of_entry(entry) for entry in body.acks]
         order = any(entry.revive_queue == ORDER_REVIVE_QUEUE for entry in body.acks)
         patience = command.ext.get(EXT_PATIENCE_MS, "")
@@ -157,14 +156,16 @@ class PopAckProcessor:
         Code.CHANGE_MESSAGE_INVISIBLETIME, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)]
     )
     def change(self, connection: Connection, command: Command) -> None:
-        """200053: sets anew for how long a message is out; its handle is another one then."""
+        """Set a new invisibility time for a message, which gives it a new receipt handle."""
         header = command.header(ChangeInvisibleTimeHeader)
         if not 0 <= header.invisible_ms <= INVISIBLE_MAX_MS:
-            raise InvalidParameterError(f"invisibleTime must lie in 0..{INVISIBLE_MAX_MS} ms")
+            raise InvalidParameterError(
+                f"invalid invisibleTime {header.invisible_ms}: expected 0 to {INVISIBLE_MAX_MS} ms"
+            )
         handle = decode_receipt(header.handle, header.queue_offset)
         _place(handle, header.queue_offset)
         key = RunKey(handle.start, handle.pop_ms)
-        # Checked like an acknowledgement of the same message.
+        # Apply the same checks as to an acknowledgement.
         self._checked(header.consumer_group, header.topic, header.queue_id, key, b"\1")
         place = (header.consumer_group, header.topic, header.queue_id, header.queue_offset)
         if self._dead_letters.is_under_way(place):
@@ -199,7 +200,7 @@ class PopAckProcessor:
             self._under_way.end([place])
             raise
 
-    # --- inside ---------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------
 
     def _add(
         self,
@@ -245,7 +246,10 @@ class PopAckProcessor:
         if entry.retry_mark != NORMAL_MARK and not topic.startswith(RETRY_PREFIX):
             topic = names.retry_topic(entry.group)
         if min(entry.start, entry.pop_ms, entry.queue_id) < 0 or not bits:
-            raise InvalidParameterError("a number of an acknowledgement is out of range")
+            raise InvalidParameterError(
+                "acknowledgement out of range: expected at least one message and a "
+                "non-negative offset, pop time and queue id"
+            )
         key = RunKey(entry.start, entry.pop_ms)
         return self._checked(entry.group, topic, entry.queue_id, key, bits)
 
@@ -266,26 +270,26 @@ class PopAckProcessor:
 
 
 def _place(handle: ReceiptHandle, queue_offset: int) -> int:
-    place = queue_offset - handle.start
-    if not 0 <= place < SPAN_MAX:
+    index = queue_offset - handle.start
+    if not 0 <= index < SPAN_MAX:
         raise InvalidParameterError(f"offset {queue_offset} does not belong to the handle")
-    return place
+    return index
 
 
 REJECTED_REASON: Final = "given up by its consumer"
-# A message whose time is over sooner may be somebody else's before it is stored: it comes again.
+# Reject dead-lettering with less invisibility left: the message could be redelivered first.
 ROOM_MS: Final = 5000
 _UNIT: Final = Struct(">qiq")
 
 
 class BuryHeader(AckMessageHeader, kw_only=True):
-    """BURY_POPPED: an acknowledgement, and how often the consumer says it has tried."""
+    """The BURY_POPPED header: an acknowledgement plus the consumer's attempt count."""
 
     attempts: Int32 = field(name="attempts", default=0)
 
 
 class PopBurials:
-    """Buries what consumers give up."""
+    """Handler that dead-letters popped messages at the consumer's request."""
 
     def __init__(
         self,
@@ -294,25 +298,25 @@ class PopBurials:
         *,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
-        """Prepares the processor; `redirect` takes what this replica no longer leads for."""
+        """`redirect` receives requests that had no effect because leadership was lost."""
         self._context = context
         self._dead_letters = dead_letters
         self._redirect = redirect
 
     @answers(Code.BURY_POPPED, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     async def bury(self, connection: Connection, command: Command) -> None:
-        """30071: makes a dead letter of a message.
+        """Move a popped message to its consumer group's dead-letter topic.
 
         Raises:
-            DLedgerError: Refused; nothing was done.
+            DLedgerError: The request was rejected and had no effect.
 
-        Durability: when answered with success, committed on a majority.
+        Durability: committed on a majority before a successful response.
         """
         header = command.header(BuryHeader)
         self._context.gate.check()
         dead = self._find(header)
         if dead is None:
-            # A leader that was replaced would not know that it was given out again.
+            # A deposed leader would not know that the message was redelivered.
             await self._context.raft.read_barrier()
             dead = self._find(header)
         if dead is None:
@@ -327,7 +331,7 @@ class PopBurials:
             raise FlowControlError("another request for this message is in progress; try again")
 
     def _find(self, header: BuryHeader) -> Dead | None:
-        """Returns the message that a handle names, None if it is done with."""
+        """Return the message that a handle refers to, or None if it is already acknowledged."""
         store, offset = self._context.store, header.queue_offset
         topic = store.topic(header.topic)
         if topic is None:

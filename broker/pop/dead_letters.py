@@ -1,8 +1,8 @@
-"""Puts messages that were popped too often among the dead letters of their group.
+"""Dead-lettering of popped messages.
 
-Storing the dead letter and ending the message are one log entry. What is on its way is remembered:
-it is neither buried twice nor acknowledged meanwhile. What cannot be buried is put off, so that it
-does not stand before others that come again.
+One log entry stores the dead letter and acknowledges the original. While that entry is in flight,
+the message can be neither dead-lettered again nor acknowledged. A message that cannot be
+dead-lettered is postponed, so that it does not block other redeliveries.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ PUT_OFF_MS = 10_000
 
 
 class PopDeadLetters:
-    """Buries messages. Loop only."""
+    """Writer of dead letters for popped messages. Call on the event loop."""
 
     def __init__(
         self,
@@ -45,14 +45,11 @@ class PopDeadLetters:
         store_host: bytes,
         on_buried: Callable[[str], None],
     ) -> None:
-        """Prepares burying.
+        """Create the writer.
 
-        Args:
-            context: The broker's parts.
-            catalog: Topics and groups.
-            kept: What consumers are acknowledging or keeping longer right now.
-            store_host: Packed address in message ids.
-            on_buried: Called with the topic when one of its messages is out of the way.
+        `kept` tracks the messages with an acknowledgement or visibility change in flight.
+        `store_host` is the packed address used in message IDs. `on_dead_lettered` is called with
+        the topic after one of its messages was dead-lettered or postponed.
         """
         self._context = context
         self._catalog = catalog
@@ -62,7 +59,7 @@ class PopDeadLetters:
         self._under_way = UnderWay(context.raft, context.log)
 
     def is_under_way(self, place: PoppedMessageKey) -> bool:
-        """Whether a message is on its way to the dead letters."""
+        """Return whether a message is being dead-lettered."""
         return place in self._under_way
 
     def bury(
@@ -73,17 +70,13 @@ class PopDeadLetters:
         dead: Dead,
         callback: Callable[[DLedgerError | None], None] | None = None,
     ) -> bool:
-        """Has a message buried, unless something else is under way for it.
+        """Start dead-lettering a message, unless another change to it is in flight.
 
-        Args:
-            group: Whose dead letter it becomes.
-            topic, queue_id: Where it is.
-            dead: The message.
-            callback: Is told what became of it: once it is committed, or why it is not. Then it is
-                not put off, either.
+        `callback` receives None when the dead letter is committed, or else the error. With a
+        callback, a failure does not postpone the message.
 
         Returns:
-            Whether it is on its way now.
+            Whether dead-lettering was started.
         """
         place = (group, topic, queue_id, dead.offset)
         if place in self._under_way or place in self._kept:
@@ -105,7 +98,7 @@ class PopDeadLetters:
 
         def made(letters: TopicConfig | None, error: DLedgerError | None) -> None:
             if letters is None:
-                settled(definite_failure(error, "topic of dead letters"))
+                settled(definite_failure(error, "the dead-letter topic"))
                 return
             try:
                 self._store(config, letters, topic, queue_id, dead, settled)
@@ -123,7 +116,7 @@ class PopDeadLetters:
         return True
 
     def _put_off(self, place: PoppedMessageKey, dead: Dead) -> None:
-        """Has a message that cannot be buried now come again later, behind others."""
+        """Postpone the redelivery of a message that cannot be dead-lettered now."""
         change = Change(*place[:3], dead.key, dead.offset, PUT_OFF_MS)
         now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.stamp_ms()
         command = ChangeVisibility(now_ms, [change], group_ms)
@@ -135,7 +128,7 @@ class PopDeadLetters:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            logger.debug("message not put off: place=%s reason=%s", place, error)
+            logger.debug("message not postponed: place=%s reason=%s", place, error)
             self._under_way.end([place])
 
     def _end(self, place: PoppedMessageKey, error: DLedgerError | None) -> None:

@@ -1,14 +1,13 @@
-"""POP_MESSAGE (200050), PEEK_MESSAGE, NOTIFICATION and POLLING_INFO. Serving leader only.
+"""Handlers for POP_MESSAGE, PEEK_MESSAGE, NOTIFICATION and POLLING_INFO. Leader only.
 
-A pop looks at the queues of its topic, chooses, and proposes its choice; what it has chosen is
-given out when the entry is applied. Meanwhile the same group gets nothing else of those queues.
-A pop that finds nothing waits: for new messages, for some that are out to be visible again, or for
-its time to be over.
+A pop scans the topic's queues, selects messages and proposes the selection. The messages are
+delivered when the entry is applied. Until then, other pops of the same consumer group skip those
+queues. A pop that finds nothing is parked until new messages arrive, unacked messages become
+visible again, or it times out.
 
 Source: RocketMQ `PopMessageProcessor`, `PopLongPollingService`, `NotificationProcessor`,
-`PeekMessageProcessor`. We differ: a group's retry topic is popped only by who names it.
-
-The answer to a pop: from which a client makes its handles. Pure.
+`PeekMessageProcessor`. Unlike in RocketMQ, a group's retry topic is popped only if the request
+names it.
 """
 
 from __future__ import annotations
@@ -73,12 +72,10 @@ Found = Sequence[tuple[int, Choice]]
 
 
 def answer_ext(topic: str, found: Found, *, order: bool) -> dict[str, str]:
-    """Returns the fields of an answer; times and the rest are the caller's.
+    """Return the response fields from which a client builds its receipt handles.
 
-    Args:
-        topic: The topic.
-        found: Queue ids and what was given out of each.
-        order: Whether it was popped in order.
+    `found` pairs each queue ID with its selection. `order` is true for an ordered pop. The caller
+    fills in popTime, invisibleTime and restNum.
     """
     ext = {
         "popTime": "0",
@@ -107,7 +104,7 @@ def answer_ext(topic: str, found: Found, *, order: bool) -> dict[str, str]:
 
 
 def body_of(found: Found, read: Callable[[int, int], memoryview]) -> list[memoryview | bytes]:
-    """Returns the messages as stored; those that come again say how often they have failed."""
+    """Return the stored messages, adding earlier deliveries to their reconsume counts."""
     body: list[memoryview | bytes] = []
     for _, choice in found:
         for message in choice.messages:
@@ -126,13 +123,13 @@ INVISIBLE_MAX_MS: Final = 3 * 86_400_000
 _ATTEMPT_ID_MAX: Final = 256
 _ALL_OFFSETS: Final = 1 << 62
 _FROM_NEWEST: Final = 1
-# Of the time that a follower waits for the leader's answer, what a pop may wait.
+# The fraction of a follower's forwarding timeout for which a forwarded pop may be parked.
 _FORWARDED_SHARE: Final = 0.6
 LOOK_MAX_MS: Final = 1000
 
 
 class PopProcessor:
-    """Answers pops now or when there is something to answer. Satisfies `RaftListener`."""
+    """Handler that serves pops immediately or parks them. Implements `RaftListener`."""
 
     def __init__(
         self,
@@ -143,15 +140,7 @@ class PopProcessor:
         *,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
-        """Prepares the processor.
-
-        Args:
-            context: The broker's parts.
-            catalog: Topics and groups.
-            reader: Reads stored messages.
-            resets: Which groups have still to move.
-            redirect: Takes a request that had no effect because this replica stopped leading.
-        """
+        """`redirect` receives requests that had no effect because leadership was lost."""
         self._context = context
         self._catalog = catalog
         self._reader = reader
@@ -162,31 +151,33 @@ class PopProcessor:
             parked_max=limits.parked_pulls_max,
             parked_per_owner_max=limits.parked_pulls_per_connection_max,
         )
-        self.dead_letters: PopDeadLetters | None = None  # set by whoever puts the parts together
-        # Queues of groups of which something is proposed, and those that others waited for.
+        self.dead_letters: PopDeadLetters | None = None  # set during broker wiring
+        # (group, topic ID, queue ID) with a pop in flight, and those that other pops skipped.
         self._busy: set[tuple[str, int, int]] = set()
         self._wanted: set[tuple[str, int, int]] = set()
         self._turn = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
-        # Wall clock at which something of a topic in which pops wait is visible again.
+        # By ID of a topic with parked pops: the group clock time of the next redelivery.
         self._visible: dict[int, int] = {}
         self._to_wake: dict[tuple[int, int], None] = {}
-        # Topics of which more could be given out if less were out.
+        # Topics in which the limit on unacked messages holds back delivery.
         self._full: set[int] = set()
 
     # --- requests -------------------------------------------------------------------------------
 
     @answers(Code.POP_MESSAGE, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def pop(self, connection: Connection, command: Command) -> None:
-        """200050: gives messages out, or waits for some.
+        """Deliver messages, or park the request until some are available.
 
         Raises:
-            DLedgerError: Refused.
+            DLedgerError: The request was rejected.
         """
         header = command.header(PopMessageHeader)
         if not 0 < header.invisible_ms <= INVISIBLE_MAX_MS:
-            raise InvalidParameterError(f"invisibleTime must lie in 1..{INVISIBLE_MAX_MS} ms")
+            raise InvalidParameterError(
+                f"invalid invisibleTime {header.invisible_ms}: expected 1 to {INVISIBLE_MAX_MS} ms"
+            )
         if header.message_count_max < 1:
             raise InvalidParameterError("maxMsgNums must be at least 1")
         request = self._admit(connection, command, header)
@@ -195,20 +186,20 @@ class PopProcessor:
         request.from_newest = header.init_mode == _FROM_NEWEST
         if request.from_newest:
             here_ms = came_ms(self._context, header.consumer_group, header.topic)
-            # Its members may be connected to another replica, or to several.
+            # The group's members may be connected to other replicas.
             request.since_ms = min(filter(None, (here_ms, header.came_ms)), default=None)
         self._run(request)
 
     @answers(Code.NOTIFICATION, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def notify(self, connection: Connection, command: Command) -> None:
-        """200054: answers when a pop would find something, or when the time is over."""
+        """Respond when a pop would find a message, or when the request times out."""
         request = self._admit(connection, command, command.header(NotificationHeader))
         request.is_question = True
         self._run(request)
 
     @answers(Code.PEEK_MESSAGE, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def peek(self, connection: Connection, command: Command) -> None:
-        """200052: shows what a pop would get that was never given out; changes nothing."""
+        """Respond with the undelivered messages that a pop would get, without leasing them."""
         header = command.header(PeekMessageHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
         check_group(self._context, self._catalog, header.consumer_group)
@@ -221,7 +212,7 @@ class PopProcessor:
 
     @answers(Code.POLLING_INFO, at=Place.LEADER, needs=[on_group(SUB), on_topic(SUB)])
     def polling_info(self, connection: Connection, command: Command) -> None:
-        """200055: how many pops wait at a queue."""
+        """Respond with the number of a consumer group's pops parked on a queue."""
         header = command.header(PollingInfoHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
         waiting = self._polls.waiting(topic.topic_id, header.queue_id)
@@ -288,7 +279,7 @@ class PopProcessor:
 
         return limit
 
-    # --- choosing and giving out ----------------------------------------------------------------
+    # --- selection and delivery -----------------------------------------------------------------
 
     def _run(self, request: PopRequest) -> None:
         look = self._look(request)
@@ -305,14 +296,14 @@ class PopProcessor:
             self._wait(request, look)
 
     def _has_time(self, request: PopRequest) -> bool:
-        """Whether a pop that has found nothing yet may go on looking, also if it does not wait."""
+        """Return whether an unfinished scan may continue, even for a pop that does not wait."""
         return self._now_ms() < request.deadline_ms + LOOK_MAX_MS
 
     def _look(self, request: PopRequest) -> Look:
-        """Chooses from the request's queues, in turn."""
+        """Select messages from the request's queues, one queue after another."""
         look = Look()
         context, wish = self._context, request.wish
-        # A topic may have got more queues since a pop began to wait.
+        # The topic may have gained queues since the pop was parked.
         topic = context.store.topic_by_id(request.topic.topic_id) or request.topic
         request.topic = topic
         now_ms = context.group_clock.now_ms()
@@ -352,7 +343,7 @@ class PopProcessor:
         queues = ((turn + number) % count for number in range(count))
         if not wish.order or not wish.attempt_id:
             return queues
-        # What an attempt has got already comes first: nobody else gets that meanwhile.
+        # A retry scans its earlier queues first: they are blocked for other consumers.
         return sorted(queues, key=lambda queue_id: not self._is_repeated(request, queue_id))
 
     def _is_repeated(self, request: PopRequest, queue_id: int) -> bool:
@@ -383,21 +374,24 @@ class PopProcessor:
                 self.dead_letters.bury(request.wish.group, request.topic.name, queue_id, dead)
 
     def _take(self, request: PopRequest, look: Look) -> None:
-        """Has the choice applied, then gives out its messages, or looks again if it has none."""
+        """Propose the selection, then deliver its messages, or scan again if there are none."""
 
         def decided(popped: Popped | None, error: DLedgerError | None) -> None:
             if popped is None:
-                self._fail(request, error or InvariantError("a pop was not decided"))
+                self._fail(
+                    request,
+                    error or InvariantError("a pop completed with neither a result nor an error"),
+                )
                 return
             pairs = zip(look.found, popped.accepted, strict=True)
             look.found = [found for found, is_accepted in pairs if is_accepted]
             if any(choice.messages for _, choice in look.found):
                 visible_ms = self._context.group_clock.now_ms() + request.invisible_ms
                 self._note_visible(request, visible_ms)
-                # Retention may have taken a message since it was chosen.
+                # Retention may have deleted a message since it was selected.
                 self._guarded(lambda given: self._answer(given, look, popped.pop_ms), request)
             else:
-                # Nothing was wanted so far, or somebody moved the group: from there, then.
+                # All messages were filtered out or the offset changed: scan from the new cursor.
                 self._guarded(self._run, request)
 
         try:
@@ -408,13 +402,13 @@ class PopProcessor:
             self._fail(request, error)
 
     def _note_skipped(self, request: PopRequest, look: Look) -> None:
-        """Has it remembered that nothing is wanted up to here; best effort."""
+        """Advance the cursor past filtered messages, on a best-effort basis."""
         try:
             self._propose(request, look, lambda _popped, _error: None)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            logger.debug("skipped messages not noted: %s", error)
+            logger.debug("cursor not advanced past filtered messages: %s", error)
 
     def _propose(
         self,
@@ -451,7 +445,7 @@ class PopProcessor:
             raise
 
     def _follow_reset(self, place: tuple[str, int, int]) -> None:
-        """Popping goes where the group was moved at once: there is nobody left to follow."""
+        """Complete a pending offset reset: pops use the new offset immediately."""
         target = self._resets.target(place)
         if target is not None and self._context.raft.is_serving:
             self._resets.has_come(place, target)
@@ -462,7 +456,7 @@ class PopProcessor:
             self._wanted.discard(place)
             self._wake_soon(place[1], place[2])
 
-    # --- answering ------------------------------------------------------------------------------
+    # --- responses ------------------------------------------------------------------------------
 
     def _answer(self, request: PopRequest, look: Look, pop_ms: int) -> None:
         found = [(queue_id, choice) for queue_id, choice in look.found if choice.messages]
@@ -530,7 +524,7 @@ class PopProcessor:
             self._answer(request, Look(), self._context.clock.wall_ms())
 
     def _note_visible(self, request: PopRequest, visible_ms: int) -> None:
-        """Notes when waiting pops of the topic are to look again."""
+        """Schedule a new scan for the topic's parked pops at `visible_ms`."""
         topic_id = request.topic.topic_id
         self._visible[topic_id] = min(self._visible.get(topic_id, visible_ms), visible_ms)
         self._arm()
@@ -567,32 +561,32 @@ class PopProcessor:
     # --- events ---------------------------------------------------------------------------------
 
     def queues_grew(self, queues: Mapping[tuple[int, int], int]) -> None:
-        """Notes queues, (topic id, queue id), that got messages: waiting pops look again soon."""
+        """Schedule waking the pops parked on queues, (topic ID, queue ID), with new messages."""
         if len(self._polls):
             for topic_id, queue_id in queues:
                 self._wake_soon(topic_id, queue_id)
 
     def has_waiting(self, topic_id: int, queue_id: int) -> bool:
-        """Returns whether a pop waits that new messages of a queue would wake."""
+        """Return whether new messages in a queue would wake a parked pop."""
         polls = self._polls
         return polls.has_waiting(topic_id, queue_id) or polls.has_waiting(topic_id, ANY_QUEUE)
 
     def acknowledged(self, topic: str) -> None:
-        """Notes that less of a topic is out than before."""
+        """Wake a topic's parked pops if the limit on unacked messages was holding them back."""
         config = self._context.store.topic(topic)
         if self._full and config is not None and config.topic_id in self._full:
             self._full.discard(config.topic_id)
             self.visibility_changed(topic)
 
     def visibility_changed(self, topic: str) -> None:
-        """Notes that messages of a topic may be visible earlier, or no longer in the way."""
+        """Wake a topic's parked pops because messages may have become available."""
         config = self._context.store.topic(topic)
         if config is not None and len(self._polls):
             for queue_id in range(config.read_queue_count):
                 self._wake_soon(config.topic_id, queue_id)
 
     def topics_changed(self) -> None:
-        """Answers the pops that wait in topics that are gone."""
+        """Fail the pops parked on deleted topics."""
         for topic_id in self._polls.topic_ids():
             if self._context.store.topic_by_id(topic_id) is not None:
                 continue
@@ -602,34 +596,34 @@ class PopProcessor:
                 request.connection.reply_error(request.command, error)
 
     def connection_lost(self, connection: Connection) -> None:
-        """Forgets the pops of a connection."""
+        """Drop the parked pops of a closed connection."""
         self._polls.drop_owner(connection.id)
 
     def withdraw(self, connection: Connection, command: Command) -> None:
-        """Forgets a pop that waits and that nobody wants answered any more."""
+        """Drop a parked pop whose caller has cancelled it."""
         self._polls.drop_request(connection.id, lambda request: request.command is command)
 
     def on_serving(self, term: int) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def on_stopped_serving(self) -> None:
-        """Hands what waits to the next leader."""
+        """Redirect all parked pops to the next leader."""
         for parked in self._polls.drop_all():
             request: PopRequest = parked.request
             self._redirect(request.connection, request.command)
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def close(self) -> None:
-        """Answers everything that waits, and stops the timer."""
+        """Stop the timer and release all parked pops."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self.release()
 
     def release(self) -> None:
-        """Answers everything that waits: nothing was found. Who may asks again."""
+        """Respond to all parked pops with an empty result."""
         for parked in self._polls.drop_all():
             self._guarded(self._give_up, parked.request)
 
@@ -649,7 +643,7 @@ class PopProcessor:
         self._wake(woken)
 
     def _wake(self, woken: list[ParkedPull]) -> None:
-        """Lets pops look again. Where one finds nothing, others that ask for the same need not."""
+        """Retry parked pops. After one finds nothing, park identical pops without a scan."""
         dry: set[tuple[object, ...]] = set()
         for parked in woken:
             request: PopRequest = parked.request
@@ -665,7 +659,7 @@ class PopProcessor:
         self._wait(request, Look())
 
     def _guarded(self, action: Callable[[PopRequest], None], request: PopRequest) -> None:
-        """Runs an action outside of any request: its failure must not cost others their answers."""
+        """Run an action on a pop, so that its failure does not affect other pops."""
         try:
             action(request)
         except Exception as error:

@@ -1,8 +1,8 @@
-"""KEEP_POPPED (30070): messages that stay with a consumer for as long as it lives. Leader only.
+"""Handler for KEEP_POPPED, which renews leases while a consumer is alive. Leader only.
 
-Each replica knows the consumers that are connected to it, and reports them: who lives, what has
-arrived at them, who is gone. The leader makes entries of that (`broker.replicated.pop_leases`), and
-ends the holds of those from whom nothing is heard any more.
+Each replica reports its connected consumers: which are alive, which messages they have received,
+and which have disconnected. The leader turns the reports into log entries
+(`broker.replicated.pop_leases`) and ends the leases of consumers that fall silent.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
 
-# A consumer from whom nothing was heard for so long is gone. Official clients say something every
-# 10 s, some every 30 s.
+# A consumer that is silent for this long is considered dead. Official clients send a
+# heartbeat every 10 s, some every 30 s.
 SILENCE_MAX_MS: Final = 45_000
-# What consumers get whose time was over while nobody led: time to say something.
+# Grace period for consumers whose leases expired while there was no leader.
 GRACE_MS: Final = 12_000
 _RETRY_MS: Final = 1000
 
@@ -49,27 +49,27 @@ _ClientId = Annotated[str, msgspec.Meta(min_length=1, max_length=1024)]
 
 
 class Living(msgspec.Struct, frozen=True, array_like=True):
-    """A consumer that was heard of; `runs`: what has arrived at it since the last report."""
+    """A live consumer and the `runs` of messages it has received since the last report."""
 
     client_id: _ClientId
     runs: list[HeldRun] = []
 
 
 class Gone(msgspec.Struct, frozen=True, array_like=True):
-    """A consumer that is gone, or (not `is_certain`) has gone over to another replica."""
+    """A disconnected consumer. Unless `is_certain`, it may have moved to another replica."""
 
     client_id: _ClientId
     is_certain: bool
 
 
 class HolderReport(msgspec.Struct, frozen=True, array_like=True):
-    """What a replica knows of its consumers.
+    """One replica's report on its consumers.
 
     Attributes:
-        replica: Whose report it is.
-        living: Consumers that were heard of.
-        gone: Consumers that were connected there, and are no longer.
-        returned: What was given out and did not arrive, or whose consumer is gone.
+        replica: The ID of the reporting replica.
+        living: Consumers that were recently active.
+        gone: Consumers that have disconnected from the replica.
+        returned: Popped messages that never reached their consumer, or whose consumer is gone.
     """
 
     replica: str
@@ -83,7 +83,7 @@ _decode_report = msgspec.msgpack.Decoder(HolderReport).decode
 
 
 class PopHolds:
-    """Keeps messages for living consumers. Satisfies `RaftListener`. Loop only."""
+    """Renewal and expiry of pop leases. Implements `RaftListener`. Call on the event loop."""
 
     def __init__(
         self,
@@ -92,12 +92,10 @@ class PopHolds:
         on_visibility: Callable[[str], None],
         redirect: Callable[[Connection, Command], None],
     ) -> None:
-        """Prepares it.
+        """Create the handler.
 
-        Args:
-            context: The broker's parts.
-            on_visibility: Called with a topic of which more can be popped than before.
-            redirect: Takes a request that had no effect because this replica stopped leading.
+        `on_visibility` is called with a topic in which more messages may be visible. `redirect`
+        receives requests that had no effect because this replica lost leadership.
         """
         self._context = context
         self._on_visibility = on_visibility
@@ -106,10 +104,10 @@ class PopHolds:
 
     @answers(Code.KEEP_POPPED, at=Place.LEADER, needs=[SERVERS])
     def report(self, connection: Connection, command: Command) -> None:
-        """30070: takes a replica's report. Answered once it is committed; it may be repeated.
+        """Process a replica's report and respond when it is committed. Idempotent.
 
         Raises:
-            DLedgerError: Refused.
+            DLedgerError: The request was rejected.
         """
         try:
             report = _decode_report(command.body)
@@ -122,10 +120,10 @@ class PopHolds:
         self.take(report, taken)
 
     def take(self, report: HolderReport, callback: Callable[[DLedgerError | None], None]) -> None:
-        """Takes a report; `callback` is told once that it is committed, or why it is not.
+        """Propose the changes in a report. Call `callback` once, with None or the error.
 
         Raises:
-            DLedgerError: Refused.
+            DLedgerError: The report was rejected.
         """
         self._context.gate.check()
         commands = self._commands(report)
@@ -147,7 +145,7 @@ class PopHolds:
     def _commands(self, report: HolderReport) -> list[HoldRuns | EndHolds]:
         store, now_ms = self._context.store, self._context.group_clock.now_ms()
         if store.level < Level.SECOND_RELEASE:
-            return []  # popped messages come again when their time is over
+            return []  # no renewal: messages are redelivered when their invisibility ends
         commands: list[HoldRuns | EndHolds] = []
         if report.living:
             until_ms = now_ms + SILENCE_MAX_MS
@@ -162,7 +160,7 @@ class PopHolds:
             row = hold_row(store.rows, holder)
             if row is not None and (gone.is_certain or row.seen_by == report.replica):
                 ended.append(EndedHold(holder, row.until_ms))
-        # Also without a hold that is known here: a leader that was replaced may not know it.
+        # Propose even if no lease is known here, because this leader may have been deposed.
         if report.gone or report.returned:
             commands.append(EndHolds(now_ms, ended, report.returned))
         return commands
@@ -191,13 +189,13 @@ class PopHolds:
         except DLedgerError as error:
             callback(error)
 
-    # --- silence --------------------------------------------------------------------------------
+    # --- expiry ---------------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Goes on with the holds there are.
+        """Resume tracking the existing leases.
 
-        Whose time was over while nobody led could not say anything. Such a consumer gets a little
-        more, by an entry: so it gets that once, however often leaders change.
+        A consumer whose lease expired while there was no leader could not renew it, so it gets a
+        grace period. The extension is a log entry, so repeated leader changes do not restart it.
         """
         now_ms = self._context.group_clock.now_ms()
         holds = all_holds(self._context.store.rows)
@@ -213,14 +211,14 @@ class PopHolds:
             self._arm(min(GRACE_MS if wait_ms <= 0 else wait_ms for wait_ms in waits_ms))
 
     def on_stopped_serving(self) -> None:
-        """Leaves the holds to the next leader."""
+        """Stop the expiry timer. The next leader takes over the leases."""
         self.close()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def close(self) -> None:
-        """Ends no more holds."""
+        """Stop the expiry timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -231,15 +229,13 @@ class PopHolds:
             self._timer = loop.call_later(wait_ms / 1000, self._look)
 
     def _look(self) -> None:
-        """Ends the holds of those who have been silent for too long."""
+        """End the leases of consumers that have been silent for too long."""
         self._timer = None
         now_ms = self._context.group_clock.now_ms()
         holds = all_holds(self._context.store.rows)
         over = [EndedHold(holder, row.until_ms) for holder, row in holds if row.until_ms <= now_ms]
         if over:
-            logger.info(
-                "consumers are silent, their messages are delivered again: count=%d", len(over)
-            )
+            logger.info("consumers are silent, redelivering their messages: count=%d", len(over))
             command = EndHolds(now_ms, over[:HOLDERS_PER_COMMAND_MAX])
             self._propose(command, lambda error: self._arm(0 if error is None else _RETRY_MS))
         elif holds:
@@ -247,4 +243,4 @@ class PopHolds:
 
 
 def _ignore(_error: DLedgerError | None) -> None:
-    """Does nothing: the next look will do."""
+    """Ignore the outcome. The next expiry check handles a failure."""

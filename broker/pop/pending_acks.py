@@ -1,12 +1,11 @@
-"""Which popped messages somebody is ending or keeping longer right now.
+"""Batching of acknowledgements, and tracking of in-flight changes to popped messages.
 
-What is proposed for a message is decided later; until then the state says what was before. So
-nothing that would contradict it, in a log entry of its own, may be begun meanwhile.
+The applied state does not reflect a proposal until it is committed. `PendingChanges` tracks the
+affected messages, so that no conflicting entry is proposed in the meantime.
 
-Gathers acknowledgements of popped messages, so that many become one log entry.
-
-What arrives while an entry is on its way to a majority goes into the next one. An entry costs the
-replicas more than what it says; so acknowledgements that nobody waits for are kept for a moment.
+`PopAcks` combines acknowledgements into log entries. Those that arrive while entries are being
+replicated go into the next entry. The fixed cost of an entry dominates, so acknowledgements that
+are not urgent linger briefly.
 """
 
 from __future__ import annotations
@@ -24,14 +23,15 @@ from broker.replicated.pop_commands import ACKS_PER_COMMAND_MAX, Ack, Acked, Ack
 from broker.replicated.pop_table import offsets_of, unpack_bits
 from dledger.errors import DLedgerError, FlowControlError, InvariantError
 
-PoppedMessageKey = tuple[str, str, int, int]  # group, topic, queue id, queue offset
+PoppedMessageKey = tuple[str, str, int, int]  # consumer group, topic, queue ID, queue offset
 
 
 class UnderWay:
-    """Messages for which something is on its way into the log. Loop only.
+    """The popped messages with a proposal in flight. Call on the event loop.
 
-    After an indefinite error it may be in the log still: that is decided once the log is applied up
-    to where it ended then, or with the term. Within one term an entry is before that or nowhere.
+    After an indeterminate error the entry may still be in the log. The message stays in this set
+    until the term changes or the log is applied up to its last index at the time of the error.
+    Within one term, the entry is either at or before that index, or not in the log.
     """
 
     def __init__(self, raft: RaftView, log: LogView) -> None:
@@ -40,7 +40,7 @@ class UnderWay:
         self._places: Counter[PoppedMessageKey] = Counter()
         self._undecided: dict[
             PoppedMessageKey, tuple[int, int]
-        ] = {}  # the term, the index that decides
+        ] = {}  # term, and the index that resolves it
 
     def __len__(self) -> int:
         return len(self._places) + len(self._undecided)
@@ -49,12 +49,12 @@ class UnderWay:
         return place in self._places or self._is_undecided(place)
 
     def begin(self, places: Sequence[PoppedMessageKey]) -> None:
-        """Notes that something is proposed for messages."""
+        """Record that a proposal for these messages is in flight."""
         self._places.update(places)
 
     def end(self, places: Sequence[PoppedMessageKey], error: DLedgerError | None = None) -> None:
-        """Notes what became of it."""
-        # Not `Counter.__isub__`: that looks at every place there is.
+        """Record the outcome of a proposal for these messages."""
+        # Avoid `Counter.__isub__`, which scans every key.
         for place in places:
             if self._places[place] > 1:
                 self._places[place] -= 1
@@ -64,7 +64,7 @@ class UnderWay:
                 self._undecided[place] = (self._raft.term, self._log.last_index)
 
     def forget_decided(self) -> None:
-        """Forgets what is decided by now after an indefinite error; others do when they ask."""
+        """Remove all resolved indeterminate proposals. Lookups otherwise remove them lazily."""
         for place in list(self._undecided):
             self._is_undecided(place)
 
@@ -79,40 +79,41 @@ class UnderWay:
 
 
 WAITING_MAX: Final = 65_536
-PLACES_MAX: Final = 4 * WAITING_MAX  # an acknowledgement may be of many messages
+PLACES_MAX: Final = 4 * WAITING_MAX  # one acknowledgement can cover many messages
 IN_FLIGHT_MAX: Final = 2
 
 Done = Callable[[Acked | None, DLedgerError | None], None]
 
 
 class PopAcks:
-    """Acknowledgements on their way into the log. Loop only."""
+    """Batcher of pop acknowledgements. Call on the event loop."""
 
     def __init__(self, raft: RaftView, gate: WriteGate, under_way: UnderWay) -> None:
-        """Prepares it; `under_way` is kept up to date with what is acknowledged."""
         self._raft = raft
         self._gate = gate
         self._under_way = under_way
         self._waiting: deque[tuple[Ack, Done]] = deque()
         self._in_flight = 0
-        self._due_s = math.inf  # when what waits is to be proposed, on the loop's clock
+        self._due_s = math.inf  # deadline for proposing the pending batch, in loop time
         self._flushing: asyncio.Handle | None = None
-        self._flushing_s = math.inf  # when that will be
+        self._flushing_s = math.inf  # time of the scheduled flush
 
     def add(self, ack: Ack, callback: Done, patience_s: float = 0.0) -> None:
-        """Takes an acknowledgement.
+        """Add a validated acknowledgement to the pending batch.
 
         Args:
-            ack: Already checked.
-            callback: Gets what became of it once that is committed and applied, or an error.
-            patience_s: For how long it may wait for others.
+            ack: The acknowledgement.
+            callback: Receives the result once it is committed and applied, or the error.
+            linger_s: How long it may wait for more acknowledgements.
 
         Raises:
-            NotLeaderError, DiskFullError, FlowControlError: Refused; nothing was taken.
+            NotLeaderError, DiskFullError, FlowControlError: Rejected; nothing was added.
         """
         self._gate.check()
         if len(self._waiting) >= WAITING_MAX or len(self._under_way) >= PLACES_MAX:
-            raise FlowControlError(f"{len(self._under_way)} acknowledgements are under way")
+            raise FlowControlError(
+                f"{len(self._under_way)} acknowledgements are in flight; retry later"
+            )
         self._under_way.begin(_places(ack))
         self._waiting.append((ack, callback))
         self._due_s = min(self._due_s, asyncio.get_running_loop().time() + patience_s)

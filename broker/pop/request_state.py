@@ -1,4 +1,4 @@
-"""Pops while they are under way: what was asked for, and what a look at the queues has found."""
+"""The state of a pop in progress: the request and the result of scanning its queues."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 ANY_QUEUE: Final = -1
-# A part that only skips messages is worth an entry of its own from so many on.
+# A selection without messages gets its own log entry if it skips at least this many.
 SKIPPED_WORTH: Final = 512
 
 
 class PopRequest:
-    """One checked request: a pop, or (`is_question`) whether a pop would find something."""
+    """A validated POP_MESSAGE request, or a NOTIFICATION request if `is_notification`."""
 
     __slots__ = (
         "command",
@@ -46,29 +46,29 @@ class PopRequest:
         self.invisible_ms = 0
         self.deadline_ms = 0
         self.from_newest = False
-        self.since_ms: int | None = None  # when the group came that begins with the newest
+        self.since_ms: int | None = None  # with `from_newest`: when the group subscribed
         self.is_question = False
-        # Requests with the same signature find the same.
+        # Requests with equal signatures get the same scan result.
         self.signature: tuple[object, ...] = ()
 
 
 class Look:
-    """What a request has found in the queues it may see."""
+    """The result of scanning a request's queues."""
 
     def __init__(self) -> None:
-        self.found: list[tuple[int, Choice]] = []  # queue id, choice with a part
+        self.found: list[tuple[int, Choice]] = []  # queue ID, and a choice that has a `part`
         self.count = 0
         self.rest = 0
         self.visible_ms: int | None = None
         self.busy = False
-        self.is_unfinished = False  # nothing was found, but not everything was looked at
+        self.is_unfinished = False  # the scan stopped early without finding a message
 
 
 def is_worth(choice: Choice) -> bool:
-    """Whether a choice without messages is worth an entry of its own.
+    """Return whether a selection without messages should be proposed anyway.
 
-    The next look begins where the last entry says: without one, whoever has not seen everything
-    would never get further.
+    The next scan starts at the replicated cursor. Without an entry that advances it, an unfinished
+    scan would never make progress.
     """
     part = choice.part
     return part is not None and (
@@ -82,7 +82,7 @@ def is_worth(choice: Choice) -> bool:
 def note_taker(
     context: BrokerContext, request: PopRequest, found: Iterable[tuple[int, Choice]], pop_ms: int
 ) -> None:
-    """Notes who was given messages, for people who look for them."""
+    """Record which consumer received the messages, for diagnostics."""
     group, connection = request.wish.group, request.connection
     taker = context.clients.client_id_of(group, connection.id)
     taker = taker or f"{connection.peer_host}:{connection.peer_port}"

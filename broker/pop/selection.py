@@ -1,7 +1,8 @@
-"""What a pop takes of a queue: the leader's choice, from applied state. Pure but for reading.
+"""The leader's selection of messages from one queue for a pop. Reads applied state only.
 
-First what is visible again, then what was never given out. What one answer holds of one queue is
-one run, for a client makes its handles from one start for each queue.
+Redeliveries come first, then messages that were never delivered. The messages of one queue in one
+response form a single run (a start offset and a bitmap), because clients build their receipt
+handles from one start offset per queue.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from broker.replicated.pop_table import (
 from dledger.model import TopicConfig
 from store.state.feature_tables import RowReader
 
-# Runs of one queue that may be out; beyond, only what comes again is given out.
+# With this many unacked runs in a queue, pops get redeliveries only.
 RUNS_MAX: Final = 16_384
 RUNS_SEEN_MAX: Final = 64
 CANDIDATES_MAX: Final = 2048
@@ -42,43 +43,43 @@ Test = Callable[[int, int], bool]
 
 
 class State(Protocol):
-    """What is read of the store."""
+    """The part of the state store that selection reads."""
 
     @property
     def level(self) -> int:
-        """What commands mean in this group."""
+        """The feature level of the broker group."""
         ...
 
     @property
     def rows(self) -> RowReader:
-        """The tables of features."""
+        """The reader for feature tables."""
         ...
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
-        """Returns the first queue offset held and the next one to be given."""
+        """Return a queue's oldest retained offset and its next offset."""
         ...
 
     def read_unit_bytes(self, topic_id: int, queue_id: int, start: int, count: int) -> bytes:
-        """Returns packed ConsumeQueue units."""
+        """Return packed ConsumeQueue units."""
         ...
 
     def consumer_offset(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Returns a group's offset, or None."""
+        """Return a consumer group's committed offset, or None."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What a pop asks for.
+    """The selection criteria of a pop.
 
     Attributes:
-        group: Consumer group.
-        codes: Tag hashes that pass; None: all.
-        test: What else a message must pass.
-        order: Nothing while earlier messages of the queue are out.
-        attempt_id: A pop in order that names the same one as the last gets the same again.
-        deliveries_max: How often a message may be given out, given how often it had failed before
-            it came to this queue; None: without end.
+        group: The consumer group.
+        codes: The accepted tag hashes, or None to accept all.
+        test: An additional predicate that a message must pass.
+        order: Deliver nothing while earlier messages of the queue are unacked.
+        attempt_id: An ordered pop that repeats the last attempt ID gets the same messages.
+        deliveries_max: Maps a message's physical offset and size to its delivery limit, which
+            allows for failures before it entered this queue. A limit of None means unlimited.
     """
 
     group: str
@@ -90,7 +91,7 @@ class Wish:
 
 
 class Chosen(NamedTuple):
-    """A message to be given out; `earlier`: how often it was before."""
+    """A selected message. `earlier` is the number of its previous deliveries."""
 
     offset: int
     physical_offset: int
@@ -99,7 +100,7 @@ class Chosen(NamedTuple):
 
 
 class _Candidate(NamedTuple):
-    """A message that is visible again; None in place of one that is gone or not wanted."""
+    """A message due for redelivery. `chosen` is None if it was deleted or filtered out."""
 
     key: RunKey
     offset: int
@@ -107,7 +108,7 @@ class _Candidate(NamedTuple):
 
 
 class Dead(NamedTuple):
-    """A message that was given out too often, or (`reason`) that its consumer gives up."""
+    """A message to dead-letter: at its delivery limit, or rejected by its consumer (`reason`)."""
 
     key: RunKey
     offset: int
@@ -119,17 +120,17 @@ class Dead(NamedTuple):
 
 @dataclass(slots=True)
 class Choice:
-    """What a pop takes of one queue.
+    """The selection from one queue.
 
     Attributes:
-        part: For the command; None if nothing changes.
-        messages: To be given out.
-        dead: Found on the way.
-        rest: Messages behind those taken.
-        visible_ms: When something that is out now is visible again; None: nothing is.
-        skipped: Messages looked at and not wanted.
-        is_full: So much is out that nothing new is given out.
-        is_unfinished: Nothing was found, but not everything was looked at.
+        part: This queue's part of the pop command, or None if nothing changes.
+        messages: The messages to deliver.
+        dead: Messages found to have reached their delivery limit.
+        rest: The number of messages after the scanned range.
+        visible_ms: When the next unacked message becomes visible, or None.
+        skipped: The number of scanned messages that the filter rejected.
+        is_full: Too many runs are unacked to deliver new messages.
+        is_unfinished: The scan stopped early without finding a message.
     """
 
     part: Part | None = None
@@ -143,7 +144,7 @@ class Choice:
 
 
 class _Basket:
-    """The run that a choice makes: so many messages and bytes, close to each other."""
+    """Builder of a run, bounded in message count, bytes and offset span."""
 
     def __init__(self, count_max: int, bytes_max: int) -> None:
         self.messages: list[Chosen] = []
@@ -154,11 +155,11 @@ class _Basket:
         self._low = self._high = -1
 
     def reaches(self, offset: int) -> bool:
-        """Whether a message of this offset or a higher one may have room."""
+        """Return whether a message at `offset` could still fit."""
         return not self.messages or (self.count_left > 0 and offset - self._low < SPAN_MAX)
 
     def put(self, message: Chosen) -> bool:
-        """Takes a message in, if there is room; for the first there is, whatever its size."""
+        """Add a message and return True if it fits. The first message always fits."""
         offset = message.offset
         if not self.messages:
             self._low = self._high = offset
@@ -176,7 +177,7 @@ class _Basket:
 
 
 class QueueView:
-    """One group's view of one queue, at one moment."""
+    """A consumer group's view of one queue at one point in time."""
 
     def __init__(
         self,
@@ -186,14 +187,7 @@ class QueueView:
         queue_id: int,
         first_offset: Callable[[], int],
     ) -> None:
-        """Reads the group's place in the queue.
-
-        Args:
-            state: The store.
-            wish: What is asked for.
-            topic, queue_id: The queue.
-            first_offset: Where a group begins that has no offset in the queue.
-        """
+        """Read the group's cursor. `first_offset` supplies it if the group has no offset."""
         self._state = state
         self._is_new = state.level >= Level.SECOND_RELEASE
         self._wish = wish
@@ -211,7 +205,7 @@ class QueueView:
         self.cursor = begin if self._seen < 0 else self._seen
 
     def choose(self, now_ms: int, *, count_max: int, bytes_max: int) -> Choice:
-        """Returns what a pop takes: at most so many messages and, but for one, bytes."""
+        """Select up to `count_max` messages. Only the first may exceed `bytes_max`."""
         choice, basket = Choice(), _Basket(count_max, bytes_max)
         stop = self.cursor
         if self._seen < 0 or self._come_again(choice, basket, now_ms):
@@ -227,10 +221,10 @@ class QueueView:
         )
         return choice
 
-    # --- what comes again -----------------------------------------------------------------------
+    # --- redeliveries ---------------------------------------------------------------------------
 
     def _come_again(self, choice: Choice, basket: _Basket, now_ms: int) -> bool:
-        """Takes what is visible again; returns whether what is new may come with it."""
+        """Select the messages due for redelivery. Return whether new messages may follow."""
         order = self._wish.order
         limit = self._run_count if order else RUNS_SEEN_MAX
         runs = runs_by_time(self._state.rows, self._key, limit)
@@ -240,7 +234,7 @@ class QueueView:
         if later and order and not repeats:
             return False
         visible = [key for until_ms, key in runs if until_ms <= now_ms or repeats]
-        # To repeat an attempt is not to give out once more.
+        # A retry of the same attempt does not count as another delivery.
         candidates: Iterable[_Candidate] = self._candidates(visible, repeats and self._is_new)
         if order:
             candidates = sorted(candidates, key=lambda candidate: candidate.offset)
@@ -255,7 +249,7 @@ class QueueView:
             elif self._is_dead(chosen):
                 choice.dead.append(Dead(key, *chosen))
                 if order:
-                    return False  # nothing behind it may come before it
+                    return False  # later messages must wait until it is dead-lettered
             elif self._goes_with(basket.messages, chosen):
                 if not basket.put(chosen):
                     return False
@@ -269,7 +263,10 @@ class QueueView:
         return bool(attempt_id) and self._row is not None and self._row.attempt_id == attempt_id
 
     def _goes_with(self, messages: list[Chosen], chosen: Chosen) -> bool:
-        """Whether a run may hold a message as well: at first those given out as often only."""
+        """Return whether a message may join the run.
+
+        Below `Level.SECOND_RELEASE`, all messages of a run must have the same delivery count.
+        """
         return self._is_new or not messages or messages[0].earlier == chosen.earlier
 
     def _is_dead(self, chosen: Chosen) -> bool:
@@ -277,7 +274,7 @@ class QueueView:
         return limit is not None and chosen.earlier >= limit
 
     def _candidates(self, keys: list[RunKey], is_repeated: bool) -> Iterator[_Candidate]:
-        """Yields the messages of runs, read as they are needed."""
+        """Yield the messages of the given runs, reading them lazily."""
         for key in keys:
             run = run_row(self._state.rows, self._key, key)
             for deliveries, bits in () if run is None else run.tallies():
@@ -287,7 +284,7 @@ class QueueView:
                     yield _Candidate(key, offset, chosen)
 
     def _read(self, start: int, bits: int) -> list[tuple[int, Chosen | None]]:
-        """Returns the messages of a bitmap; None for what is gone or no longer wanted."""
+        """Return the messages of a bitmap, with None for deleted or filtered messages."""
         offsets = offsets_of(start, bits)
         held = [offset for offset in offsets if self._min <= offset < self.offset_max]
         found: list[tuple[int, Chosen | None]] = [
@@ -303,10 +300,10 @@ class QueueView:
             found.append((offset, Chosen(offset, at, size) if wanted else None))
         return found
 
-    # --- what is new ----------------------------------------------------------------------------
+    # --- first deliveries -----------------------------------------------------------------------
 
     def _take_new(self, choice: Choice, basket: _Basket) -> int:
-        """Takes what was never given out; returns how far it has looked."""
+        """Select messages that were never delivered. Return the offset where the scan ended."""
         filtered = self._wish.codes is not None or self._wish.test is not None
         scan_max = UNITS_SCANNED_MAX if self._wish.test is None else MESSAGES_TESTED_MAX
         start = offset = max(self.cursor, self._min)

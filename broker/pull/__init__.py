@@ -1,1 +1,1 @@
-"""Stored messages for those who ask by queue, time, key or id; and those who wait."""
+"""Handlers that read stored messages: pulls, long polling and lookups by key or ID."""

@@ -1,4 +1,4 @@
-"""Who may read what: checks that pulling and popping share."""
+"""Topic, consumer group and quota checks shared by pull and pop requests."""
 
 from __future__ import annotations
 
@@ -21,17 +21,15 @@ _READ = int(Permission.READ)
 def readable_topic(
     context: BrokerContext, name: str, queue_id: int, *, any_queue: bool = False
 ) -> TopicConfig:
-    """Returns a topic of which a queue is to be read.
+    """Return a topic's configuration after checking that the given queue is readable.
 
-    Args:
-        context: The broker's parts.
-        name: The topic.
-        queue_id: The queue.
-        any_queue: Whether -1 stands for all queues.
+    If `any_queue` is true, queue ID -1 is accepted and means all queues.
 
     Raises:
-        NotLeaderError: This replica does not know the topic; the leader may.
-        TopicNotFoundError, PermissionDeniedError, InvalidParameterError: Refused.
+        NotLeaderError: This replica does not know the topic, but the leader may.
+        TopicNotFoundError: The topic does not exist.
+        PermissionDeniedError: The topic is not readable.
+        InvalidParameterError: The queue ID is out of range.
     """
     topic = context.store.topic(name)
     if topic is None:
@@ -50,11 +48,13 @@ def readable_topic(
 
 
 def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
-    """Checks that a group may consume; one that does not exist is created in the background.
+    """Check that a consumer group may consume, creating it in the background if needed.
 
     Raises:
-        PermissionDeniedError, GroupNotFoundError, InvalidParameterError: Refused.
-        PullQuotaExceededError: It has taken out all that it may for now.
+        PermissionDeniedError: Consumption is disabled for the group.
+        GroupNotFoundError: The group does not exist and may not be created automatically.
+        InvalidParameterError: The group name is invalid.
+        PullQuotaExceededError: The group's quota is exhausted.
     """
     group = context.store.group(name)
     if group is not None:
@@ -71,7 +71,7 @@ def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
 def count_fetched(
     context: BrokerContext, group: str, topic: str, count: int, size_bytes: int
 ) -> None:
-    """Takes note of messages that a group is given, for statistics and its quota."""
+    """Record messages delivered to a consumer group in the statistics and its quota."""
     context.statistics.fetched(group, topic, count, size_bytes)
     config = context.store.group(group)
     context.quotas.pulled(config, count, size_bytes, context.clock.monotonic())

@@ -1,17 +1,15 @@
-"""PULL_MESSAGE (11) and LITE_PULL_MESSAGE (361): reading, filtering and long polling.
+"""Handler for PULL_MESSAGE and LITE_PULL_MESSAGE: reading, filtering and long polling.
 
-Any replica answers from what it has applied, which is committed. Only the serving leader may say
-that an offset lies beyond the end (21), since a client then moves its own offset: and only after a
-majority has confirmed that it still leads. A follower that is asked for more than it has holds the
-pull, as it would for a message that has not been sent yet.
+Any replica serves pulls from its applied state, which is committed. A client resets its offset when
+it is told that the offset is past the end of the queue (PULL_OFFSET_MOVED). So only the serving
+leader reports that, and only after a majority has confirmed its leadership. A follower parks such a
+pull as if the message had not been sent yet.
 
-Source: RocketMQ `PullMessageProcessor`, `PullRequestHoldService`. We differ: a pull that is woken
-by messages which its filter does not let pass goes on waiting, from behind them.
+Messages of one log entry are adjacent in the CommitLog. `Selection` merges adjacent ConsumeQueue
+units without reading the messages, so a large response is usually a few slices.
 
-Chooses the messages of a pull from ConsumeQueue units. Pure.
-
-Messages that were stored by one entry lie side by side in the CommitLog, so that a pull of many
-messages is usually a few slices: neighbours are merged here, without looking at the messages.
+Source: RocketMQ `PullMessageProcessor`, `PullRequestHoldService`. Unlike in RocketMQ, a pull that
+is woken by messages that its filter rejects skips them and keeps waiting.
 """
 
 from __future__ import annotations
@@ -49,34 +47,28 @@ from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
 
-# One unit: physical offset, size, tag hash; see `store.state.keys`.
+# A ConsumeQueue unit: physical offset, size, tag hash. See `store.state.keys`.
 _UNIT = Struct(">qiq")
 
-# Looks at the message of (physical offset, size): whether it is wanted.
+# A predicate on the message at (physical offset, size).
 Test = Callable[[int, int], bool]
 
 
 class Selection:
-    """What a scan has chosen so far.
+    """The messages that a queue scan has selected so far. No I/O.
 
     Attributes:
-        next_offset: First queue offset that was not looked at, or not taken for want of room.
-        count: Messages chosen.
-        size_bytes: Their stored size.
-        slices: Physical offset and length of each run of neighbours.
-        is_full: A limit was reached; scanning further is pointless.
+        next_offset: The first queue offset that was not scanned or did not fit.
+        count: The number of selected messages.
+        size_bytes: Their total stored size.
+        slices: The physical offset and length of each range of adjacent messages.
+        is_full: A limit was reached, so the scan can stop.
     """
 
     __slots__ = ("count", "count_max", "is_full", "next_offset", "size_bytes", "size_max", "slices")
 
     def __init__(self, start: int, *, count_max: int, size_bytes_max: int) -> None:
-        """Begins a selection.
-
-        Args:
-            start: Queue offset of the first unit to come.
-            count_max: At most so many messages.
-            size_bytes_max: At most so many bytes, but always one message.
-        """
+        """Start at queue offset `start`. The first message may exceed `size_bytes_max`."""
         self.next_offset = start
         self.count = 0
         self.size_bytes = 0
@@ -86,12 +78,12 @@ class Selection:
         self.size_max = size_bytes_max
 
     def add(self, units: bytes, codes: TagCodes, test: Test | None = None) -> None:
-        """Looks at the next units.
+        """Scan the next ConsumeQueue units.
 
         Args:
-            units: Packed, of consecutive queue offsets beginning at `next_offset`.
-            codes: Tag hashes that pass; None: all.
-            test: What else a message must pass.
+            units: Packed units for consecutive queue offsets, starting at `next_offset`.
+            codes: The accepted tag hashes, or None to accept all.
+            test: An additional predicate that a message must pass.
         """
         offset, count, total = self.next_offset, self.count, self.size_bytes
         slices = self.slices
@@ -119,34 +111,34 @@ class Selection:
 
 BYTES_DEFAULT = 256 * 1024
 UNITS_PER_READ = 1024
-# With a filter that lets little pass, one pull looks at no more units than this.
+# Bounds the work of one pull with a very selective filter.
 UNITS_SCANNED_MAX = 8192
-# A condition in SQL looks at the messages themselves.
+# Lower, because an SQL filter has to read each message.
 MESSAGES_TESTED_MAX = 1024
 
 _ALL_OFFSETS = 1 << 62
-# As numbers: an operation on a flag is three calls.
+# Plain integers, because each operation on an IntFlag costs three calls.
 _COMMIT_OFFSET = int(PullFlag.COMMIT_OFFSET)
 _SUSPEND = int(PullFlag.SUSPEND)
 _SUBSCRIPTION = int(PullFlag.SUBSCRIPTION)
-# As a client announces itself whose consumers look at the tags of what they get.
+# The language reported by clients that also filter by tag on their side.
 _FILTERS_TAGS_ITSELF = "JAVA"
 
 
 class SubscriptionNotFoundError(RequestError):
-    """The group has not said, by a heartbeat, what it wants of the topic."""
+    """No heartbeat has registered the consumer group's subscription to the topic."""
 
     response_code = ResponseCode.SUBSCRIPTION_NOT_EXIST
 
 
 class SubscriptionNotLatestError(RequestError):
-    """The broker knows an older subscription than the one the client pulls by."""
+    """The registered subscription is older than the version that the pull names."""
 
     response_code = ResponseCode.SUBSCRIPTION_NOT_LATEST
 
 
 class Pull:
-    """One checked pull request."""
+    """A validated pull request."""
 
     __slots__ = (
         "bytes_max",
@@ -176,13 +168,13 @@ class Pull:
         self.bytes_max = BYTES_DEFAULT
         self.codes: TagCodes = None
         self.sql: SqlFilter | None = None
-        self.deadline_ms: int | None = None  # None: answer at once
-        # Messages from before a reset, which the member must forget.
+        self.deadline_ms: int | None = None  # None: respond immediately
+        # The consumer has unfinished messages from before an offset reset and must drop them.
         self.has_unfinished = EXT_UNFINISHED in command.ext
 
 
 class Outcome(NamedTuple):
-    """What a pull found. `must_confirm`: a leader says 21 only after a majority agreed."""
+    """The result of a pull. With `must_confirm`, it is valid only after a read barrier."""
 
     code: ResponseCode
     status: str
@@ -195,7 +187,7 @@ class Outcome(NamedTuple):
 
 
 class PullProcessor:
-    """Answers pulls now or when there is something to answer."""
+    """Handler that serves pulls immediately or parks them until messages arrive."""
 
     def __init__(
         self,
@@ -204,13 +196,10 @@ class PullProcessor:
         commit_offset: Callable[[str, str, int, int], None],
         resets: PendingResets,
     ) -> None:
-        """Prepares the processor.
+        """Create the handler.
 
-        Args:
-            context: The broker's parts.
-            catalog: Topics and groups.
-            commit_offset: Takes group, topic, queue id and offset from a pull that carries them.
-            resets: Which groups have still to move.
+        `commit_offset` receives the consumer group, topic, queue ID and offset of each pull that
+        carries an offset commit.
         """
         self._context = context
         self._catalog = catalog
@@ -219,10 +208,10 @@ class PullProcessor:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_ms = 0
         self._grown: dict[tuple[int, int], int] = {}
-        # Groups that keep up wait at the same place and get the same. What is held between the same
-        # bounds of a queue never changes.
+        # The last unfiltered result. Groups that keep up wait at the same offset and can share
+        # it, because the messages between given queue bounds never change.
         self._selected: tuple[tuple[object, ...], Outcome] | None = None
-        # The state may be far behind the log after a restart: all of it after a power loss.
+        # After a restart the state may lag far behind the log, especially after a power loss.
         behind = context.store.applied_index < context.log.last_index
         self._replay_to = context.log.last_index if behind else 0
 
@@ -233,12 +222,12 @@ class PullProcessor:
         needs=[on_group(SUB), on_topic(SUB)],
     )
     def pull(self, connection: Connection, command: Command) -> None:
-        """Answers or parks a pull.
+        """Respond to a pull, or park it until messages arrive.
 
         Raises:
-            NotLeaderError: This replica still replays its log, or lacks the part that a snapshot
-                it was given knows of; the leader shall answer.
-            DLedgerError: Refused.
+            NotLeaderError: The leader must serve the pull, because this replica is replaying its
+                log or has installed a snapshot that is ahead of its log.
+            DLedgerError: The request was rejected.
         """
         header = command.header(PullMessageHeader)
         if (self._replay_to and self._is_replaying()) or self._lacks_log():
@@ -255,10 +244,10 @@ class PullProcessor:
             self._answer(pull, outcome)
 
     def _note_reset(self, pull: Pull) -> None:
-        """Notes a member that comes to where its group was moved.
+        """Complete a pending offset reset if this pull is at the reset's target.
 
         Raises:
-            NotLeaderError: The leader must hear of it.
+            NotLeaderError: The pull completes a reset, which only the leader can record.
         """
         key = (pull.group, pull.topic_id, pull.queue_id)
         if self._resets.target(key) != pull.offset or pull.has_unfinished:
@@ -268,7 +257,7 @@ class PullProcessor:
         self._resets.has_come(key, pull.offset)
 
     def queues_reset(self, queues: Sequence[tuple[int, int]]) -> None:
-        """Looks again at what waits in queues, (topic id, queue id), in which a group was moved."""
+        """Re-evaluate the pulls parked on queues, (topic ID, queue ID), after an offset reset."""
         self._resets.changed()
         if queues and len(self._context.long_polls):
             asyncio.get_running_loop().call_soon(self._wake_queues, list(queues))
@@ -276,33 +265,33 @@ class PullProcessor:
     def _wake_queues(self, queues: list[tuple[int, int]]) -> None:
         for topic_id, queue_id in queues:
             for parked in self._context.long_polls.arrived(topic_id, queue_id, _ALL_OFFSETS):
-                # Also one that waits where its group was moved to: it may hold what came before.
+                # Even a consumer at the target offset may still have messages from before.
                 parked.request.has_unfinished = True
                 self._guarded(self._rerun, parked)
 
     def _is_replaying(self) -> bool:
-        """Whether the state still lacks entries that the log held at the start.
+        """Return whether entries that were in the log at startup remain to be applied.
 
-        Until then it would show queues shorter than this replica itself has shown them before.
+        Until they are, queues would appear shorter than this replica has reported before.
         """
         context = self._context
-        # The end of the log may have been cut since: it was never committed then.
+        # An uncommitted tail of the log may have been truncated since startup.
         target = min(self._replay_to, context.log.last_index)
         if context.raft.is_serving or context.store.applied_index >= target:
             self._replay_to = 0
         return self._replay_to > 0
 
     def _lacks_log(self) -> bool:
-        """Whether a snapshot was installed here and the log has not reached it yet."""
+        """Return whether the log has yet to catch up with an installed snapshot."""
         return self._context.log.last_index < self._context.store.applied_index
 
     # --- events -----------------------------------------------------------------------------
 
     def queues_grew(self, queues: Mapping[tuple[int, int], int]) -> None:
-        """Notes new maximum offsets by (topic id, queue id); waiting pulls are looked at soon.
+        """Record new maximum offsets by (topic ID, queue ID) and schedule waking parked pulls.
 
-        Not at once: the caller is in the middle of applying, and the answers of the next turn
-        share one write per connection anyway.
+        Waking is deferred because the caller is applying entries. The responses of the next loop
+        iteration also share one write per connection.
         """
         if not len(self._context.long_polls):
             return
@@ -311,7 +300,7 @@ class PullProcessor:
         self._grown.update(queues)
 
     def topics_changed(self) -> None:
-        """Answers the pulls that wait in topics that are gone."""
+        """Fail the pulls parked on deleted topics."""
         long_polls = self._context.long_polls
         for topic_id in long_polls.topic_ids():
             if self._context.store.topic_by_id(topic_id) is not None:
@@ -322,24 +311,24 @@ class PullProcessor:
                 pull.connection.reply_error(pull.command, error)
 
     def state_replaced(self) -> None:
-        """Answers everything that waits: messages and resets have come without an entry."""
+        """Release all parked pulls after a snapshot has replaced the state."""
         self._selected = None
         self.topics_changed()
         self.release()
 
     def connection_lost(self, connection: Connection) -> None:
-        """Forgets the pulls of a connection."""
+        """Drop the parked pulls of a closed connection."""
         self._context.long_polls.drop_owner(connection.id)
 
     def close(self) -> None:
-        """Answers everything that waits, and stops the timer."""
+        """Stop the timer and release all parked pulls."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self.release()
 
     def release(self) -> None:
-        """Answers everything that waits with what is known: nothing new. Who may asks again."""
+        """Respond to all parked pulls now, as if they had timed out."""
         for parked in self._context.long_polls.drop_all():
             self._guarded(self._finish, parked)
 
@@ -351,7 +340,7 @@ class PullProcessor:
                 self._guarded(self._rerun, parked)
 
     def _guarded(self, action: Callable[[ParkedPull], None], parked: ParkedPull) -> None:
-        """Runs an action outside of any request: its failure must not cost others their answers."""
+        """Run an action on a parked pull, so that its failure does not affect other pulls."""
         try:
             action(parked)
         except Exception as error:
@@ -377,7 +366,7 @@ class PullProcessor:
         self._arm()
 
     def _finish(self, parked: ParkedPull) -> None:
-        """Answers a pull whose time is up; filtered messages behind it move the client on."""
+        """Respond to an expired pull, advancing its offset past any filtered messages."""
         pull: Pull = parked.request
         outcome = self._evaluate(pull, parked.offset)
         if outcome.code not in (ResponseCode.SUCCESS, ResponseCode.PULL_RETRY_IMMEDIATELY):
@@ -428,12 +417,12 @@ class PullProcessor:
     # --- reading ----------------------------------------------------------------------------
 
     def _evaluate(self, pull: Pull, start: int) -> Outcome:
-        """Looks for messages from queue offset `start`."""
+        """Return the result of a pull that reads from queue offset `start`."""
         store = self._context.store
         offset_min, offset_max = bounds = store.queue_bounds(pull.topic_id, pull.queue_id)
         if self._lacks_log() and offset_min <= start < offset_max:
-            # A pull that waited while the snapshot came. Not the end of the queue: that would say
-            # that there is nothing where there is something.
+            # The pull was parked while a snapshot was installed. The messages exist but are not
+            # in the log yet, so do not advance the client to the end of the queue.
             status = "OFFSET_OVERFLOW_ONE"
             return Outcome(ResponseCode.PULL_NOT_FOUND, status, start, offset_min, start)
         target = self._resets.target((pull.group, pull.topic_id, pull.queue_id))
@@ -452,7 +441,7 @@ class PullProcessor:
         return outcome
 
     def _select(self, pull: Pull, start: int, bounds: tuple[int, int]) -> Outcome:
-        """Chooses messages from a queue offset that lies within the bounds."""
+        """Select messages from `start`, which must be within `bounds`."""
         store = self._context.store
         offset_min, offset_max = bounds
         selection = Selection(start, count_max=pull.count_max, size_bytes_max=pull.bytes_max)
@@ -501,17 +490,17 @@ class PullProcessor:
         if start < offset_min:
             return Outcome(moved, "OFFSET_TOO_SMALL", offset_min, offset_min, offset_max)
         if not self._context.raft.is_serving:
-            # What the client has seen exists; this replica only has not applied it yet.
+            # The client has seen this offset, so this follower has just not applied it yet.
             return Outcome(not_found, "OFFSET_OVERFLOW_ONE", start, offset_min, start)
         status = "OFFSET_OVERFLOW_BADLY" if offset_max else "NO_MESSAGE_IN_QUEUE"
         return Outcome(moved, status, offset_max, offset_min, offset_max, must_confirm=True)
 
     async def _confirm(self, pull: Pull) -> None:
-        """Answers a pull from beyond the end, once this replica is known to lead still."""
+        """Serve a pull past the end of the queue after confirming leadership."""
         try:
             await self._context.raft.read_barrier()
         except NotLeaderError:
-            pass  # The second look then is that of a follower.
+            pass  # evaluate the pull again, as a follower
         except DLedgerError as error:
             pull.connection.reply_error(pull.command, error)
             return
@@ -590,9 +579,9 @@ class PullProcessor:
             raise SubscriptionNotFoundError("the consumer's subscription not exist")
         by_sql = is_sql(wanted.expression_type)
         if wanted.version < header.sub_version:
-            # Java 5.x takes a new version whenever its queues change, and at times fails to send
-            # the heartbeat that tells us: refused, it would stand still until the next one, for up
-            # to 30 s. It looks at the tags itself, so it may get everything meanwhile.
+            # Java 5.x bumps the version whenever its queues change and sometimes omits the
+            # heartbeat that reports it. A rejection would stall it for up to 30 s, until the
+            # next heartbeat. It filters by tag itself, so send it all messages meanwhile.
             if language == _FILTERS_TAGS_ITSELF and not by_sql:
                 return None, None
             raise SubscriptionNotLatestError("the consumer's subscription not latest")

@@ -1,7 +1,7 @@
-"""Where a group begins that begins at the end, and leaves it to the broker to know that.
+"""The initial offset of a consumer group that starts at the latest message.
 
-That is where the queue ended when the group's members came, not when they ask first: what is sent
-in between is for them.
+The group starts where the queue ended when its members subscribed, not when they first request an
+offset, so that it receives the messages sent in between.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from dledger.model import TopicConfig
 
 
 def came_ms(context: BrokerContext, group: str, topic: str) -> int | None:
-    """Returns when the first of a group's members subscribed to a topic, by this replica's clock.
+    """Return when a consumer group first subscribed to a topic, by this replica's wall clock.
 
-    Or up to 2 ms before that; None if no member is known here.
+    The result may be up to 2 ms early. It is None if no member is registered here.
     """
     entry = context.clients.consumer_group(group)
     since_ms = None if entry is None else entry.since_ms.get(topic)
@@ -27,7 +27,7 @@ def came_ms(context: BrokerContext, group: str, topic: str) -> int | None:
 def end_at(
     context: BrokerContext, reader: MessageReader, topic: TopicConfig, queue_id: int, at_ms: int
 ) -> int:
-    """Returns where a queue ended at a time, by this replica's clock."""
+    """Return the end offset that a queue had at `at_ms`, by this replica's clock."""
     low, high = context.store.queue_bounds(topic.topic_id, queue_id)
     if low == high:
         return high

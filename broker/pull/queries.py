@@ -1,4 +1,4 @@
-"""Finding single messages: 12 by key or unique key, 33 by physical offset."""
+"""Message lookups: QUERY_MESSAGE and FIND_MESSAGES by key, VIEW_MESSAGE_BY_ID by offset."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from dledger.remoting.headers import QueryMessageHeader, ViewMessageHeader
 from dledger.remoting.server import Connection
 
 QUERY_COUNT_MAX = 256
-FOREIGN_COUNT_MAX = 64  # as RocketMQ answers, whatever was asked for
+FOREIGN_COUNT_MAX = 64  # RocketMQ's cap, regardless of the requested count
 QUERY_BYTES_MAX = 4 * 1024 * 1024
 KEY_LENGTH_MAX = 4096
 FOUND_MAX = 32
@@ -40,11 +40,11 @@ TOPICS_PER_TURN = 50
 
 
 class MessageNotFoundError(RequestError):
-    """No message begins at this offset."""
+    """No message starts at the given physical offset."""
 
 
 class QueryProcessor:
-    """Finds messages. Any replica answers from what it has applied."""
+    """Handlers for message lookups, served from this replica's applied state."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
         self._context = context
@@ -52,10 +52,10 @@ class QueryProcessor:
 
     @answers(Code.QUERY_MESSAGE, at=Place.HERE_THEN_LEADER, needs=[on_topic(SUB)])
     def query(self, connection: Connection, command: Command) -> None:
-        """12: the newest messages of a topic with a key.
+        """Respond with the newest messages of a topic that have a key.
 
         Raises:
-            NotFoundError: There is none.
+            NotFoundError: No message matches.
         """
         header = command.header(QueryMessageHeader)
         topic = self._context.store.topic(header.topic)
@@ -98,10 +98,10 @@ class QueryProcessor:
         needs=[checks("Sub on the message's own topic")],
     )
     def view(self, connection: Connection, command: Command) -> None:
-        """33: the message at a physical offset.
+        """Respond with the message at a physical offset.
 
         Raises:
-            MessageNotFoundError: None begins there.
+            MessageNotFoundError: No message starts at that offset.
         """
         header = command.header(ViewMessageHeader)
         if header.physical_offset < 0:
@@ -123,7 +123,10 @@ class QueryProcessor:
         ],
     )
     async def find(self, connection: Connection, command: Command) -> None:
-        """30094, ours: the newest messages with a key or unique key, whatever their topics."""
+        """Respond with the newest messages in any topic that have a key or unique key.
+
+        FIND_MESSAGES is a dledger extension.
+        """
         key = command.header(FindMessagesHeader).key
         if not 0 < len(key) <= KEY_LENGTH_MAX:
             raise InvalidParameterError(f"key must have 1 to {KEY_LENGTH_MAX} characters")
@@ -153,16 +156,17 @@ class QueryProcessor:
                     yield offset, data
 
     def _shown(self, data: memoryview) -> memoryview | bytes:
-        """Returns a message as RocketMQ's tools get it: stored at the address they know us by.
+        """Return a message with its store host set to the broker group's shared address, if any.
 
-        They look for the store host among the leaders' addresses to tell who has consumed it.
+        RocketMQ's tools match the store host against leader addresses to determine which groups
+        have consumed the message.
         """
         host = self._context.shared_host()
         return with_store_host(data, host) if host else data
 
 
 def _has_key(data: memoryview, key: str, *, unique: bool) -> bool:
-    """Tells whether a message really has the key: the index compares long ones by hash."""
+    """Return whether a message really has the key. The index stores long keys as hashes."""
     properties = decode_properties(stored_properties(data))
     if unique:
         return properties.get(Property.UNIQUE_KEY) == key

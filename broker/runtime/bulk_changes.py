@@ -1,4 +1,4 @@
-"""Requests that ask for several changes, which are made one after the other."""
+"""Sequential execution of requests that change several topics or consumer groups."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _NAMES_LENGTH_MAX: Final = 1000
 
 
 class PartlyDoneError(RequestError):
-    """A part of the request has taken effect; it can be repeated."""
+    """Only part of the request took effect. The request can be retried."""
 
     definite = False
     retryable = True
@@ -20,11 +20,11 @@ class PartlyDoneError(RequestError):
 
 
 async def change_in_turn(names: Iterable[str], change: Callable[[str], Awaitable[None]]) -> None:
-    """Makes a change to each of several things, up to the first that fails.
+    """Apply `change` to each name in order, stopping at the first failure.
 
     Raises:
-        PartlyDoneError: Some are as asked for, another one is not; it says which.
-        DLedgerError: As `change`. If it is definite, nothing was changed.
+        PartlyDoneError: A change failed after others succeeded. The message names them.
+        DLedgerError: As raised by `change`. If the error is definite, nothing was changed.
     """
     done: list[str] = []
     for name in names:
@@ -34,7 +34,7 @@ async def change_in_turn(names: Iterable[str], change: Callable[[str], Awaitable
             if not done or not error.definite:
                 raise
             raise PartlyDoneError(
-                f"{name} and what follows it is not done: {error}; done before: "
+                f"{name} and all later items were not changed: {error}; done before: "
                 f"{', '.join(done)[:_NAMES_LENGTH_MAX]}"
             ) from error
         done.append(name)

@@ -1,10 +1,10 @@
-"""Which clients belong to which groups, as their heartbeats say. Pure.
+"""In-memory registry of producer and consumer group members, built from heartbeats.
 
-Every replica keeps its own registry: clients of RocketMQ send heartbeats to all replicas, so that
-a new leader knows the members of a group without asking. Nothing here is replicated or stored.
+Each replica has its own registry, which is neither replicated nor stored. RocketMQ's clients send
+heartbeats to all replicas, so a new leader already knows the members.
 
-A member is one connection of one client in one group. Closing one of several connections of a
-client removes that connection's memberships only.
+A member is one connection of one client in one group. If a client has several connections, closing
+one removes only that connection's memberships.
 
 Source: RocketMQ `ConsumerManager`, `ConsumerGroupInfo`, `ProducerManager`.
 """
@@ -24,50 +24,50 @@ logger = logging.getLogger(__name__)
 Key = TypeVar("Key")
 Value = TypeVar("Value")
 
-# What a member subscribes to: (topic, filter language, expression), sorted.
+# A member's normalized subscriptions: sorted (topic, filter type, expression) triples.
 Wanted = tuple[tuple[str, str, str], ...]
 
 GROUPS_PER_HEARTBEAT_MAX = 1024
 TOPICS_PER_GROUP_MAX = 4096
-# The attribute of a group that says what happens when members subscribe to different things.
+# The consumer group attribute that sets the policy for inconsistent subscriptions.
 GUARD = "subscription.guard"
 WARN, REFUSE = "warn", "refuse"
 
 
 class Subscription(Protocol):
-    """What a consumer group wants of one topic; `remoting.bodies.SubscriptionData` is one."""
+    """A subscription to one topic. Implemented by `remoting.bodies.SubscriptionData`."""
 
     @property
     def topic(self) -> str:
-        """The topic."""
+        """The topic name."""
         ...
 
     @property
     def version(self) -> int:
-        """A higher one replaces a lower one."""
+        """The subscription version. A higher version replaces a lower one."""
         ...
 
     @property
     def expression(self) -> str:
-        """What passes of it."""
+        """The filter expression."""
         ...
 
     @property
     def expression_type(self) -> str:
-        """The language of the expression; nothing stands for tags."""
+        """The filter type. Empty means TAG."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class ClientIdentity:
-    """Who sends a heartbeat.
+    """The sender of a heartbeat.
 
     Attributes:
-        connection_id: Number of the connection, unique in this process.
-        client_id: The client's own name, the same on all its connections.
-        address: `ip:port` of the connection.
-        language: As announced.
-        version: Ordinal of the client's protocol version.
+        connection_id: The connection's ID, unique within this process.
+        client_id: The ID chosen by the client, the same on all its connections.
+        address: The peer's `ip:port`.
+        language: The language that the client reports.
+        version: The ordinal of the client's protocol version.
     """
 
     connection_id: int
@@ -83,23 +83,23 @@ class Member:
 
     identity: ClientIdentity
     last_seen_ms: int
-    wanted: Wanted | None = None  # None: not said yet
+    wanted: Wanted | None = None  # None: not reported yet
 
     def may_want(self, topic: str) -> bool:
-        """Whether it subscribes to a topic, as far as it has said."""
+        """Return whether the member subscribes to a topic or has not reported its topics."""
         return self.wanted is None or any(name == topic for name, _, _ in self.wanted)
 
 
 @dataclass(slots=True)
 class ConsumerGroup:
-    """The consumers of one group. Invariant: it has at least one member.
+    """The registered consumers of one group. Invariant: it has at least one member.
 
     Attributes:
-        consume_type, message_model, consume_from: As the newest heartbeat says.
-        members: By connection.
-        subscriptions: By topic.
-        since_ms: By topic, when the first of them subscribed to it.
-        differs: Whether members subscribe to different things.
+        consume_type, message_model, consume_from: The values from the latest heartbeat.
+        members: The members by connection ID.
+        subscriptions: The subscriptions by topic.
+        since_ms: By topic, the time at which the first member subscribed.
+        differs: Whether the members' subscriptions are inconsistent.
     """
 
     name: str
@@ -114,7 +114,7 @@ class ConsumerGroup:
 
 @dataclass(frozen=True, slots=True)
 class RegistryStatistics:
-    """What the registry holds."""
+    """The size of the registry."""
 
     consumer_group_count: int
     producer_group_count: int
@@ -123,42 +123,42 @@ class RegistryStatistics:
 
 @dataclass(slots=True)
 class GuardCounts:
-    """Since the start: how often members began to differ, and members that were refused for it."""
+    """Counts of detected subscription conflicts and rejected members since startup."""
 
     detected: int = 0
     refused: int = 0
 
 
 class SubscriptionDiffersError(RequestError):
-    """A member subscribes to other things than the group, which does not allow that."""
+    """A member's subscriptions differ from its consumer group's, which is not allowed."""
 
     response_code = ResponseCode.ILLEGAL_OPERATION
 
 
 class ClientRegistry:
-    """Members and subscriptions of all groups."""
+    """The members and subscriptions of all producer and consumer groups."""
 
     def __init__(self, *, expiry_ms: int, groups_max: Callable[[], int], members_max: int) -> None:
-        """Begins with nobody; `groups_max` returns the limit as it holds now."""
+        """`groups_max` returns the current limit, which can change at run time."""
         self._expiry_ms = expiry_ms
         self._groups_max = groups_max
         self._members_max = members_max
         self._consumers: dict[str, ConsumerGroup] = {}
         self._producers: dict[str, dict[int, Member]] = {}
-        # Groups by connection, so that a lost connection costs what it holds, not a scan.
+        # Groups by connection ID, so that closing a connection needs no full scan.
         self._consumer_groups_of: dict[int, set[str]] = {}
         self._producer_groups_of: dict[int, set[str]] = {}
-        # Who produces, by connection, and the other way round.
+        # Producer client IDs by connection ID, and the reverse index.
         self._producer_of: dict[int, str] = {}
         self._producing: dict[str, set[int]] = {}
         self._member_count = 0
         self.guard_counts = GuardCounts()
 
     def register_producer(self, identity: ClientIdentity, group: str, now_ms: int) -> None:
-        """Notes that a client produces for a group.
+        """Add or refresh a member of a producer group.
 
         Raises:
-            FlowControlError: A limit is reached; the text names it.
+            FlowControlError: A limit is reached. The message names it.
         """
         members = self._producers.get(group)
         member = members.get(identity.connection_id) if members else None
@@ -182,24 +182,23 @@ class ClientRegistry:
         now_ms: int,
         refuse_different: bool = False,
     ) -> bool:
-        """Notes that a client consumes for a group.
+        """Add or refresh a member of a consumer group. On error, nothing is changed.
 
         Args:
             identity: The client.
-            group: The group.
-            kind: Consume type, message model and where to begin, as on the wire.
-            subscriptions: All topics the client wants; None if the heartbeat leaves them out.
-            now_ms: The present, for expiry.
-            refuse_different: Whether a client that is new to the group must subscribe to what the
-                others do.
+            group: The consumer group.
+            kind: The consume type, message model and start position, as sent on the wire.
+            subscriptions: All of the client's subscriptions, or None if the heartbeat omits them.
+            now_ms: The current time, used for expiry.
+            reject_different: Reject a new member whose subscriptions differ from the others'.
 
         Returns:
-            Whether members or subscriptions of the group changed, so that the others must know.
+            Whether the group's members or topics changed, so that it must rebalance.
 
         Raises:
-            FlowControlError: A limit is reached; the text names it. Nothing changed.
-            InvalidParameterError: Too many topics. Nothing changed.
-            SubscriptionDiffersError: As `refuse_different` says. Nothing changed.
+            FlowControlError: A limit is reached. The message names it.
+            InvalidParameterError: The client subscribes to too many topics.
+            SubscriptionDiffersError: The member was rejected because of `reject_different`.
         """
         if subscriptions is not None and len(subscriptions) > TOPICS_PER_GROUP_MAX:
             text = f"group {group} subscribes to more than {TOPICS_PER_GROUP_MAX} topics"
@@ -241,10 +240,10 @@ class ClientRegistry:
         producer_group: str | None = None,
         consumer_group: str | None = None,
     ) -> bool:
-        """Removes a client that says goodbye from one group of each kind.
+        """Remove a client from a producer group, a consumer group or both.
 
         Returns:
-            Whether the members of the consumer group changed.
+            Whether the consumer group's membership changed.
         """
         if producer_group:
             self._remove_producer(connection_id, client_id, producer_group)
@@ -253,22 +252,14 @@ class ClientRegistry:
         return self._remove_consumer(connection_id, client_id, consumer_group)
 
     def connection_lost(self, connection_id: int) -> list[str]:
-        """Removes a connection from all groups.
-
-        Returns:
-            The consumer groups whose members changed, sorted.
-        """
+        """Remove a connection from all groups. Return the affected consumer groups, sorted."""
         for group in sorted(self._producer_groups_of.get(connection_id, ())):
             self._remove_producer(connection_id, None, group)
         groups = sorted(self._consumer_groups_of.get(connection_id, ()))
         return [group for group in groups if self._remove_consumer(connection_id, None, group)]
 
     def expire(self, now_ms: int) -> list[str]:
-        """Removes members whose last heartbeat is too old.
-
-        Returns:
-            The consumer groups whose members changed, sorted.
-        """
+        """Remove members with expired heartbeats. Return the affected consumer groups, sorted."""
         limit = now_ms - self._expiry_ms
         for group, members in sorted(self._producers.items()):
             for connection_id in _older(members, limit):
@@ -283,31 +274,30 @@ class ClientRegistry:
         return changed
 
     def consumer_group(self, group: str) -> ConsumerGroup | None:
-        """Returns the group if any consumer of it is registered. Read only."""
+        """Return a consumer group, or None if it has no members. Do not modify the result."""
         return self._consumers.get(group)
 
     def consumer_groups(self) -> list[str]:
-        """Returns the names of all groups with consumers, sorted."""
+        """Return the names of all consumer groups with members, sorted."""
         return sorted(self._consumers)
 
     def client_ids(self, group: str, topic: str = "") -> list[str]:
-        """Returns the ids of the group's consumers, sorted, each once.
+        """Return the distinct client IDs of a consumer group, sorted.
 
-        Args:
-            group: The group.
-            topic: Leave out those that are known not to subscribe to it.
+        If `topic` is given, omit members that are known not to subscribe to it.
         """
         entry = self._consumers.get(group)
         members = entry.members.values() if entry else ()
         return sorted({m.identity.client_id for m in members if not topic or m.may_want(topic)})
 
     def check_agrees(self, group: str, client_id: str, subscription: Subscription) -> None:
-        """Checks that nobody who was in a group earlier wants other messages of a topic.
+        """Check that no earlier member of a consumer group filters the topic differently.
 
-        Members share queues and offsets: what one of them leaves out, no other gets.
+        Members share queues and offsets, so a message that one member filters out is skipped for
+        the whole group.
 
         Raises:
-            SubscriptionDiffersError: Somebody does.
+            SubscriptionDiffersError: An earlier member uses a different filter.
         """
         entry = self._consumers.get(group)
         [wanted] = wanted_of([subscription])
@@ -318,41 +308,41 @@ class ClientRegistry:
                 if other[0] == wanted[0] and other != wanted:
                     self.guard_counts.refused += 1
                     raise SubscriptionDiffersError(
-                        f"{_shown((other,))} is what {member.identity.client_id} of group {group} "
-                        f"subscribes to, not {_shown((wanted,))}: members share what they read; "
+                        f"{member.identity.client_id} of group {group} subscribes to "
+                        f"{_shown((other,))}, not {_shown((wanted,))}: members share offsets; "
                         f"another filter needs another group ({GUARD}={WARN} allows it)"
                     )
 
     def client_id_of(self, group: str, connection_id: int) -> str:
-        """Returns which consumer of a group a connection belongs to, empty if none."""
+        """Return the client ID of a consumer group's member on a connection, or ""."""
         entry = self._consumers.get(group)
         member = entry.members.get(connection_id) if entry else None
         return member.identity.client_id if member else ""
 
     def connection_ids(self, group: str) -> list[int]:
-        """Returns the connections of the group's consumers."""
+        """Return the connection IDs of a consumer group's members."""
         entry = self._consumers.get(group)
         return list(entry.members) if entry else []
 
     def consumer_members(self, group: str) -> list[ClientIdentity]:
-        """Returns the group's consumers in the order in which they came."""
+        """Return a consumer group's members in order of registration."""
         entry = self._consumers.get(group)
         return [member.identity for member in entry.members.values()] if entry else []
 
     def producer_members(self, group: str) -> list[ClientIdentity]:
-        """Returns the group's producers in the order in which they came."""
+        """Return a producer group's members in order of registration."""
         return [member.identity for member in self._producers.get(group, {}).values()]
 
     def producer_connection_id(self, client_id: str) -> int | None:
-        """Returns the newest connection of a client that is a producer of any group."""
+        """Return the ID of a producer's newest connection, or None."""
         return max(self._producing.get(client_id, ()), default=None)
 
     def producer_groups(self) -> list[str]:
-        """Returns the names of all groups with producers, sorted."""
+        """Return the names of all producer groups with members, sorted."""
         return sorted(self._producers)
 
     def differences(self) -> dict[str, list[tuple[str, dict[str, str]]]]:
-        """Returns the groups whose members differ: per member its id, and expressions by topic."""
+        """Return each inconsistent group's members as (client ID, expressions by topic)."""
         return {
             group: sorted(
                 (member.identity.client_id, {topic: text for topic, _, text in member.wanted or ()})
@@ -363,23 +353,21 @@ class ClientRegistry:
         }
 
     def subscription(self, group: str, topic: str) -> Subscription | None:
-        """Returns what a group wants of a topic."""
+        """Return a consumer group's subscription to a topic, or None."""
         entry = self._consumers.get(group)
         return entry.subscriptions.get(topic) if entry else None
 
     def has_left(self, group: str, topic: str) -> bool:
-        """Tells whether a group's members online consume other topics only."""
+        """Return whether a group has online members and all subscribe to other topics only."""
         entry = self._consumers.get(group)
         wanted = [member.wanted for member in entry.members.values()] if entry else []
         topics = {name for each in wanted if each is not None for name, _, _ in each}
         return bool(topics) and topic not in topics and None not in wanted
 
     def groups_of_topic(self, topic: str, *, sharing_only: bool = False) -> list[str]:
-        """Returns the groups that subscribe to a topic, sorted.
+        """Return the consumer groups that subscribe to a topic, sorted.
 
-        Args:
-            topic: The topic.
-            sharing_only: Leave out groups of which every member gets everything.
+        If `sharing_only` is true, omit broadcasting groups.
         """
         return sorted(
             group
@@ -389,7 +377,7 @@ class ClientRegistry:
         )
 
     def statistics(self) -> RegistryStatistics:
-        """Returns what the registry holds."""
+        """Return the size of the registry."""
         return RegistryStatistics(
             consumer_group_count=len(self._consumers),
             producer_group_count=len(self._producers),
@@ -407,19 +395,24 @@ class ClientRegistry:
             raise FlowControlError(f"groups_max = {groups_max} is reached")
 
     def _compare(self, entry: ConsumerGroup) -> None:
-        """Looks whether the members agree."""
+        """Update `entry.differs` and log when it changes."""
         kinds = {member.wanted for member in entry.members.values() if member.wanted is not None}
         differs = len(kinds) > 1
         if differs and not entry.differs:
             self.guard_counts.detected += 1
             logger.warning(
-                "members of a group subscribe to different things: group=%s members=%d kinds=%d",
+                (
+                    "members of a consumer group have different subscriptions: group=%s "
+                    "members=%d kinds=%d"
+                ),
                 entry.name,
                 len(entry.members),
                 len(kinds),
             )
         elif entry.differs and not differs:
-            logger.info("members of a group agree again: group=%s", entry.name)
+            logger.info(
+                "subscriptions of a consumer group are consistent again: group=%s", entry.name
+            )
         entry.differs = differs
 
     def _refuse_different(
@@ -476,7 +469,7 @@ class ClientRegistry:
 
 
 def latest(members: Iterable[ClientIdentity]) -> list[ClientIdentity]:
-    """Returns the newest connection of each client: an older one may be gone without a word."""
+    """Return each client's newest connection. An older connection may be silently dead."""
     newest: dict[str, ClientIdentity] = {}
     for member in members:
         known = newest.setdefault(member.client_id, member)
@@ -486,9 +479,9 @@ def latest(members: Iterable[ClientIdentity]) -> list[ClientIdentity]:
 
 
 def wanted_of(subscriptions: Iterable[Subscription]) -> Wanted:
-    """Returns what subscriptions come to, so that equal ones compare equal.
+    """Return subscriptions in a normal form, so that equivalent ones compare equal.
 
-    The order of tags does not matter, nor how they are spaced.
+    The order of tags and the whitespace around them are ignored.
     """
     return tuple(sorted((s.topic, *_filter_of(s)) for s in subscriptions))
 
@@ -507,7 +500,7 @@ def _shown(wanted: Wanted) -> str:
 
 
 def _merge(held: dict[str, Subscription], wanted: Iterable[Subscription]) -> bool:
-    """Takes over newer subscriptions and drops topics that are no longer wanted."""
+    """Adopt newer subscriptions and drop stale topics. Return whether the topics changed."""
     changed = False
     names = set()
     for subscription in wanted:
@@ -517,7 +510,7 @@ def _merge(held: dict[str, Subscription], wanted: Iterable[Subscription]) -> boo
             held[subscription.topic] = subscription
             changed = True
         elif subscription.version > known.version:
-            # A newer version alone is not a change of who gets what: clients renew it at will.
+            # A newer version alone needs no rebalance: clients bump it freely.
             held[subscription.topic] = subscription
     for topic in [topic for topic in held if topic not in names]:
         del held[topic]
@@ -535,7 +528,7 @@ def _older(members: dict[int, Member], limit_ms: int) -> list[int]:
 
 
 def _forget(table: dict[Key, set[Value]], key: Key, value: Value) -> None:
-    """Takes a value from a table of sets, and the set with its last one."""
+    """Remove a value from a mapping of sets, and remove the set if it becomes empty."""
     values = table[key]
     values.discard(value)
     if not values:

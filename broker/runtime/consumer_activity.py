@@ -1,7 +1,8 @@
-"""Who took which messages, and when groups moved last: as this replica has seen it. Pure.
+"""Recent consumer activity on this replica, for diagnosing unconsumed messages. No I/O.
 
-For people who ask why a message is not consumed. It is neither replicated nor stored, and bounded:
-the oldest goes first. A new leader begins with nothing.
+It records which consumer popped which messages and when each committed offset last changed. The
+data is neither replicated nor stored, so a new leader starts empty. The tables are bounded and
+evict their oldest entries.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ Value = TypeVar("Value")
 
 
 class QueueOf(NamedTuple):
-    """A queue as a consumer group sees it."""
+    """A queue of a topic, as consumed by one consumer group."""
 
     group: str
     topic: str
@@ -27,7 +28,10 @@ class QueueOf(NamedTuple):
 
 
 class Activity:
-    """One owner, the event loop. Cost: a dict's change for each pop that finds something."""
+    """Bounded record of pops and offset changes. Call on the event loop.
+
+    Cost: one dict update per non-empty pop.
+    """
 
     def __init__(self, *, taken_max: int = TAKEN_MAX, moves_max: int = MOVES_MAX) -> None:
         self._taken_max, self._moves_max = taken_max, moves_max
@@ -35,27 +39,27 @@ class Activity:
         self._moves: dict[QueueOf, tuple[int, int]] = {}
 
     def popped(self, queue: QueueOf, run: RunKey, client_id: str) -> None:
-        """Notes who was given messages of a queue."""
+        """Record the consumer that received a run of messages."""
         _put(self._taken, (queue, run), client_id, self._taken_max)
 
     def holder(self, queue: QueueOf, run: RunKey) -> str:
-        """Returns who was given messages of a queue, empty if that is not known."""
+        """Return the consumer that received a run of messages, or "" if it is unknown."""
         return self._taken.get((queue, run), "")
 
     def committed(self, queue: QueueOf, offset: int, now_ms: int) -> None:
-        """Notes the offset of a group; the same one again is no movement."""
+        """Record a committed offset, and the time if the offset changed."""
         known = self._moves.get(queue)
         if known is None or known[0] != offset:
-            # What it was before is not known at first: that is no movement either.
+            # The first offset seen is not a change, because the previous one is unknown.
             _put(self._moves, queue, (offset, 0 if known is None else now_ms), self._moves_max)
 
     def moved_ms(self, queue: QueueOf) -> int:
-        """Returns when a group moved in a queue last, 0 if nobody has seen it."""
+        """Return when a group's offset in a queue last changed, or 0 if no change was seen."""
         return self._moves.get(queue, (0, 0))[1]
 
 
 def _put(table: dict[Key, Value], key: Key, value: Value, limit: int) -> None:
-    table.pop(key, None)  # the newest is last
+    table.pop(key, None)  # reinsert, so that the newest is last
     if len(table) >= limit:
         del table[next(iter(table))]
     table[key] = value

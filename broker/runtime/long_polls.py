@@ -1,9 +1,11 @@
-"""Pulls that wait for messages. Pure: values and `now_ms` in, lists of pulls to answer out.
+"""The table of parked long-poll requests. No I/O.
 
-A pull that finds nothing is parked under its queue until a message arrives there or its deadline
-passes. The table never answers anybody; it says who is due. Deadlines lie in buckets of 50 ms, so
-that parking, waking and expiring cost the same however many pulls wait, and a pull that was woken
-leaves nothing behind (a heap would keep its deadline for up to a minute).
+A pull that finds nothing is parked on its queue until a message arrives or its deadline passes. The
+table only returns the pulls that are due; the caller responds to them.
+
+Deadlines are grouped in 50 ms buckets. So the cost of parking, waking and expiring a pull does not
+depend on the number of parked pulls, and a woken pull leaves nothing behind. A plain heap would
+keep its deadline for up to a minute.
 """
 
 from __future__ import annotations
@@ -19,16 +21,15 @@ BUCKET_MS = 50
 
 
 class ParkedPull:
-    """One waiting pull.
+    """A parked pull or pop.
 
     Attributes:
-        owner: Number of the connection that waits.
-        topic_id: Topic of the queue.
-        queue_id: Queue of the topic.
-        offset: First queue offset that has not been looked at. Invariant: nothing below it and
-            at or above the client's own offset passes the pull's filter.
-        deadline_ms: When the pull is to be answered in any case.
-        request: What the shell needs for the answer.
+        owner: The ID of the client's connection.
+        topic_id, queue_id: The queue on which the request is parked.
+        offset: The first queue offset not scanned yet. Invariant: no message between the
+            client's offset and this one passes the pull's filter.
+        deadline_ms: The time at which the request expires.
+        request: The caller's data for building the response.
     """
 
     __slots__ = ("bucket", "deadline_ms", "offset", "owner", "queue_id", "request", "topic_id")
@@ -58,7 +59,7 @@ class ParkedPull:
 
 @dataclass(frozen=True, slots=True)
 class LongPollStatistics:
-    """What the table holds."""
+    """The size of the table."""
 
     parked_count: int
     queue_count: int
@@ -66,16 +67,16 @@ class LongPollStatistics:
 
 
 class LongPolls:
-    """The table of waiting pulls, by queue, by owner and by deadline."""
+    """Parked pulls, indexed by queue, by connection and by deadline."""
 
     def __init__(self, *, parked_max: int, parked_per_owner_max: int) -> None:
         self._parked_max = parked_max
         self._parked_per_owner_max = parked_per_owner_max
-        # Dicts of pulls are ordered sets: a woken list must not depend on hash order.
+        # The inner dicts are ordered sets: wake-up order must not depend on hash order.
         self._queues: dict[tuple[int, int], dict[ParkedPull, None]] = {}
         self._owners: dict[int, dict[ParkedPull, None]] = {}
-        # Invariant: the heap holds each bucket of the table once. A bucket that becomes empty stays
-        # until it comes to the top: there are at most (longest wait / BUCKET_MS) of them.
+        # Invariant: the heap contains each bucket once. An empty bucket stays until it reaches
+        # the top, so there are at most (longest wait / BUCKET_MS) buckets.
         self._buckets: dict[int, dict[ParkedPull, None]] = {}
         self._bucket_heap: list[int] = []
         self._count = 0
@@ -84,10 +85,10 @@ class LongPolls:
         return self._count
 
     def park(self, pull: ParkedPull) -> None:
-        """Holds a pull until it is woken, expires or is dropped.
+        """Park a pull until it is woken, expires or is dropped.
 
         Raises:
-            FlowControlError: A limit is reached; the text names it. Nothing was parked.
+            FlowControlError: The limit named in the message is reached. Nothing was parked.
         """
         if self._count >= self._parked_max:
             raise FlowControlError(f"parked_pulls_max = {self._parked_max} is reached")
@@ -96,7 +97,7 @@ class LongPolls:
             limit = self._parked_per_owner_max
             raise FlowControlError(f"parked_pulls_per_connection_max = {limit} is reached")
         invariant(pull.bucket == -1, "a pull is parked twice", pull=pull)
-        # Rounded up: never answered before its deadline.
+        # Round up, so that a pull never expires before its deadline.
         pull.bucket = -(-pull.deadline_ms // BUCKET_MS)
         bucket = self._buckets.get(pull.bucket)
         if bucket is None:
@@ -108,12 +109,9 @@ class LongPolls:
         self._count += 1
 
     def arrived(self, topic_id: int, queue_id: int, offset_max: int) -> list[ParkedPull]:
-        """Takes out the pulls for which a queue now holds something they have not looked at.
+        """Remove and return the pulls for which a queue now has unscanned messages.
 
-        Args:
-            topic_id: Topic that grew.
-            queue_id: Its queue.
-            offset_max: One past the queue's newest message.
+        `offset_max` is one past the offset of the queue's newest message.
         """
         waiting = self._queues.get((topic_id, queue_id))
         if waiting is None:
@@ -124,15 +122,15 @@ class LongPolls:
         return woken
 
     def has_waiting(self, topic_id: int, queue_id: int) -> bool:
-        """Returns whether a pull waits at a queue."""
+        """Return whether any pull is parked on a queue."""
         return (topic_id, queue_id) in self._queues
 
     def waiting(self, topic_id: int, queue_id: int) -> list[ParkedPull]:
-        """Returns the pulls that wait at a queue; they stay."""
+        """Return the pulls parked on a queue, without removing them."""
         return list(self._queues.get((topic_id, queue_id), ()))
 
     def expire(self, now_ms: int) -> list[ParkedPull]:
-        """Takes out the pulls whose deadline has passed."""
+        """Remove and return the pulls whose deadline has passed."""
         expired: list[ParkedPull] = []
         heap = self._bucket_heap
         while heap and heap[0] * BUCKET_MS <= now_ms:
@@ -144,35 +142,35 @@ class LongPolls:
         return expired
 
     def drop_owner(self, owner: int) -> list[ParkedPull]:
-        """Takes out the pulls of a connection that is gone."""
+        """Remove and return the pulls of a connection."""
         return self._take(list(self._owners.get(owner, ())))
 
     def drop_request(self, owner: int, is_it: Callable[[Any], bool]) -> None:
-        """Takes out what a connection no longer waits for: the pulls whose `request` is it."""
+        """Remove a connection's pulls whose `request` satisfies the predicate."""
         self._take([pull for pull in self._owners.get(owner, ()) if is_it(pull.request)])
 
     def drop_topic(self, topic_id: int) -> list[ParkedPull]:
-        """Takes out the pulls of a topic that is gone."""
+        """Remove and return the pulls of a topic."""
         keys = [key for key in self._queues if key[0] == topic_id]
         return self._take([pull for key in keys for pull in self._queues[key]])
 
     def topic_ids(self) -> list[int]:
-        """Returns the topics in which pulls wait, sorted."""
+        """Return the IDs of the topics with parked pulls, sorted."""
         return sorted({topic_id for topic_id, _ in self._queues})
 
     def drop_all(self) -> list[ParkedPull]:
-        """Takes out everything, for a broker that stops."""
+        """Remove and return all pulls."""
         return self._take([pull for owned in self._owners.values() for pull in owned])
 
     def next_deadline_ms(self) -> int | None:
-        """Returns when `expire` should be called next, None if nothing waits."""
+        """Return when to call `expire` next, or None if no pull is parked."""
         heap = self._bucket_heap
         while heap and not self._buckets[heap[0]]:
             del self._buckets[heapq.heappop(heap)]
         return heap[0] * BUCKET_MS if heap else None
 
     def statistics(self) -> LongPollStatistics:
-        """Returns what the table holds."""
+        """Return the size of the table."""
         return LongPollStatistics(self._count, len(self._queues), len(self._owners))
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""Reading stored messages by queue offset, time, physical offset or key."""
+"""Lookup of stored messages by queue offset, store time or physical offset."""
 
 from __future__ import annotations
 
@@ -25,10 +25,7 @@ _SIZE_MAX = 8 * 1024 * 1024
 
 
 def real_topic(stored: memoryview | bytes) -> str:
-    """Returns the topic that a stored message belongs to.
-
-    For one that waits for its time, or for the end of its transaction, that is where it will go.
-    """
+    """Return a stored message's topic: the destination topic for a delayed or half message."""
     topic = stored_topic(stored)
     if topic in HIDING_TOPICS:
         return decode_properties(stored_properties(stored)).get(Property.REAL_TOPIC, topic)
@@ -36,14 +33,14 @@ def real_topic(stored: memoryview | bytes) -> str:
 
 
 class MessageReader:
-    """Finds messages that are committed and applied on this replica."""
+    """Reader of the messages that are committed and applied on this replica."""
 
     def __init__(self, store: StateStore, log: LogView) -> None:
         self._store = store
         self._log = log
 
     def store_timestamp(self, topic_id: int, queue_id: int, queue_offset: int) -> int | None:
-        """Returns when a message was stored, None if the queue does not hold it."""
+        """Return a message's store time, or None if the offset is outside the queue."""
         offset_min, offset_max = self._store.queue_bounds(topic_id, queue_id)
         if not offset_min <= queue_offset < offset_max:
             return None
@@ -53,17 +50,13 @@ class MessageReader:
     def search_by_time(
         self, topic: TopicConfig, queue_id: int, timestamp_ms: int, *, upper: bool
     ) -> int:
-        """Returns the queue offset that belongs to a store timestamp.
+        """Return the queue offset for a store timestamp.
 
-        Args:
-            topic: The topic.
-            queue_id: Its queue.
-            timestamp_ms: Store time looked for.
-            upper: False: the first message stored at or after the time. True: the last one stored
-                at or before it.
+        By default, find the first message stored at or after the time. With `upper`, find the last
+        message stored at or before it.
 
         Returns:
-            One past the newest message if all are older; the oldest if all are newer.
+            The queue's end offset if all messages are older, or its first offset if all are newer.
         """
 
         def read(offset: int) -> int:
@@ -78,12 +71,12 @@ class MessageReader:
     def begins_young(
         self, topic_id: int, queue_id: int, young_bytes: int, *, first: int = 0
     ) -> bool:
-        """Tells whether a queue holds its first message still, and that not far from the end.
+        """Return whether a queue still has its first message, near the end of the log.
 
         Args:
             topic_id, queue_id: The queue.
-            young_bytes: How far is not far; 0: no queue is young.
-            first: The offset of its first message.
+            young_bytes: The maximum distance from the end of the log. With 0, no queue is young.
+            first: The queue offset of the queue's first message.
         """
         if young_bytes == 0 or queue_id < 0:
             return False
@@ -96,11 +89,11 @@ class MessageReader:
         return self._log.offset_end - unit.physical_offset <= young_bytes
 
     def view(self, physical_offset: int) -> memoryview | None:
-        """Returns the stored message that begins at a physical offset, None if none does.
+        """Return the stored message that starts at a physical offset, or None.
 
         The offset comes from a client and may point anywhere, even into a body that looks like a
-        message. So what lies there must be a message, and its queue's unit must point back at it;
-        that also shows that it has been applied here.
+        message. So the bytes must decode as a message, and that message's ConsumeQueue unit must
+        point back to the offset. This also proves that the message has been applied here.
         """
         try:
             head = self._log.read(physical_offset, STORED_SIZE_MIN)
@@ -124,12 +117,10 @@ class MessageReader:
 
 
 def first_at_or_after(start: int, stop: int, time_ms: int, read: Callable[[int], int]) -> int:
-    """Returns the first offset in [start, stop) whose time is not below `time_ms`, or `stop`.
+    """Return the first offset in [start, stop) with a time of at least `time_ms`, or `stop`.
 
-    Times grow with the offset, but for a new leader whose clock is behind the old one's; there the
-    search still ends, near the place.
-
-    Cost: one read for each halving.
+    This is a binary search with one read per step. Times increase with the offset unless a new
+    leader's clock is behind its predecessor's. In that case the result is approximate.
     """
     low, high = start, stop
     while low < high:

@@ -1,12 +1,12 @@
-"""Quotas: how many messages and bytes a second a topic takes in, or a consumer group takes out.
+"""Quotas in messages and bytes per second, for topics and consumer groups. No I/O.
 
-They stand in the attributes of the topic or group, and so are replicated; none by default. What is
-counted is not: the leader counts sends, each replica what it hands out, and a new leader begins
-with a full second's worth.
+Quotas are attributes of the topic or group, so they are replicated. There are none by default.
+Usage is not replicated: the leader counts sends, each replica counts its own deliveries, and a new
+leader starts with full buckets.
 
-Each quota is a bucket of tokens that holds a second's worth and refills steadily. A request passes
-while there is a token left and may take more than there are, so that one larger than the quota is
-not refused for ever: it is paid for by those behind it. Pure.
+Each quota is a token bucket with a capacity of one second. A request passes while a token is left
+and may overdraw the bucket, which delays later requests. So a request larger than the quota is not
+rejected forever.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ _ROUNDING: Final = 1e-6
 
 
 class QuotaExceededError(FlowControlError):
-    """A topic takes in more than it may. Nothing was stored; send again after a pause."""
+    """A topic's send quota is exhausted. Nothing was stored; retry after a pause."""
 
     response_code = ResponseCode.SYSTEM_BUSY
 
 
 class PullQuotaExceededError(FlowControlError):
-    """A group takes out more than it may; pull again after a short pause."""
+    """A consumer group's quota is exhausted. Pull again after a short pause."""
 
     response_code = ResponseCode.FLOW_CONTROL
 
 
 class Bucket:
-    """Tokens that refill steadily, up to a second's worth."""
+    """A token bucket with a capacity of one second."""
 
     __slots__ = ("_at_s", "_tokens", "rate")
 
@@ -49,18 +49,18 @@ class Bucket:
         self._at_s = now_s
 
     def has_any(self, now_s: float) -> bool:
-        """Whether a whole token is there, or all that fit in."""
+        """Refill the bucket and return whether it has a whole token or is full."""
         self._tokens = min(self.rate, self._tokens + (now_s - self._at_s) * self.rate)
         self._at_s = now_s
         return self._tokens >= min(1.0, self.rate) - _ROUNDING
 
     def take(self, amount: float) -> None:
-        """Takes tokens, even those that are yet to come."""
+        """Take tokens. The balance may become negative."""
         self._tokens -= amount
 
 
 class _Pair:
-    """The two buckets of one topic or group, as its configuration of the moment says."""
+    """The message and byte buckets for one configuration of a topic or consumer group."""
 
     __slots__ = ("bytes", "config", "messages")
 
@@ -71,7 +71,7 @@ class _Pair:
         self.bytes = Bucket(limits[BYTES], now_s) if BYTES in limits else None
 
     def exceeded(self, now_s: float) -> str | None:
-        """Returns the name and value of the quota that is used up."""
+        """Return the name and value of an exhausted quota, or None."""
         for name, bucket in ((MESSAGES, self.messages), (BYTES, self.bytes)):
             if bucket is not None and not bucket.has_any(now_s):
                 return f"{name} = {bucket.rate:g}"
@@ -85,17 +85,17 @@ class _Pair:
 
 
 class Quotas:
-    """Who has used how much of what."""
+    """The quota usage of all topics and consumer groups."""
 
     def __init__(self) -> None:
         self._pairs: dict[tuple[str, str], _Pair] = {}
         self.refused = 0
 
     def send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
-        """Counts a send.
+        """Charge a send to its topic's quota.
 
         Raises:
-            QuotaExceededError: The quota is used up; nothing is counted. The text names it.
+            QuotaExceededError: The quota named in the message is exhausted. Nothing was charged.
         """
         if not topic.attributes:
             return
@@ -107,10 +107,10 @@ class Quotas:
         pair.take(count, size_bytes)
 
     def check_pull(self, group: GroupConfig | None, now_s: float) -> None:
-        """Checks that a group may take something.
+        """Check that a consumer group has quota left.
 
         Raises:
-            PullQuotaExceededError: The quota is used up. The text names it.
+            PullQuotaExceededError: The quota named in the message is exhausted.
         """
         if group is None or not group.attributes:
             return
@@ -120,7 +120,7 @@ class Quotas:
             raise PullQuotaExceededError(f"[QUOTA] group {group.name}: {exceeded} is used up")
 
     def pulled(self, group: GroupConfig | None, count: int, size_bytes: int, now_s: float) -> None:
-        """Counts what a group was given."""
+        """Charge delivered messages to a consumer group's quota."""
         if group is not None and group.attributes:
             self._pair("group", group, now_s).take(count, size_bytes)
 
@@ -128,17 +128,17 @@ class Quotas:
         pair = self._pairs.get((kind, config.name))
         if pair is None or pair.config is not config:
             if len(self._pairs) >= _TRACKED_MAX:
-                # Of topics and groups long gone, most likely; the others get a second's worth.
+                # Most entries are probably of deleted topics and groups. The rest restart full.
                 self._pairs.clear()
             pair = self._pairs[kind, config.name] = _Pair(config, now_s)
         return pair
 
 
 def parse_quotas(attributes: Mapping[str, str]) -> dict[str, float]:
-    """Returns the quotas among attributes.
+    """Return the quotas defined in a topic's or consumer group's attributes.
 
     Raises:
-        InvalidParameterError: One is not a number in (0, 10^12].
+        InvalidParameterError: A value is not a number in (0, 10^12].
     """
     found: dict[str, float] = {}
     for name in NAMES:

@@ -1,13 +1,14 @@
-"""How much passes through this replica: totals, rates, sizes and times. Pure.
+"""Traffic statistics of this replica: totals, rates and latencies. No I/O.
 
-One owner, the event loop. The hot path adds to plain numbers once per request, whatever the number
-of its messages; everything else is computed when somebody asks. Every ten seconds `sample` takes
-note of the totals, and a rate is the difference between two such notes.
+Call on the event loop. The hot path increments plain numbers once per request, regardless of its
+message count. Everything else is computed on demand. `sample` records the totals every ten seconds,
+and a rate is the difference between the current totals and a sample.
 
-Nothing here is replicated or stored: a new leader begins at zero, as does a restart.
+Nothing is replicated or stored, so the statistics start at zero after a restart and do not move to
+a new leader.
 
-Source: RocketMQ `BrokerStatsManager`, `StatsItem`: names, windows and days are theirs, but days
-are those of UTC.
+Source: RocketMQ `BrokerStatsManager`, `StatsItem`. Names and windows are the same, but days are in
+UTC.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from typing import Final, NamedTuple, TypeVar
 
 SAMPLE_S: Final = 10.0
 KEYS_MAX: Final = 10_000
-PLACES_MAX: Final = 200_000  # of groups in queues
-# Upper ends of the classes of times, in seconds; a last class holds all above.
+PLACES_MAX: Final = 200_000  # tracked (consumer group, queue) pairs
+# Upper bounds of the latency buckets, in seconds. A final bucket holds all higher values.
 TIME_CLASSES_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _DAY_MS: Final = 86_400_000
-_MINUTE_SAMPLES: Final = 7  # 60 s and where they begin
+_MINUTE_SAMPLES: Final = 7  # 60 s plus the starting sample
 _TOTAL_SAMPLES: Final = 61  # 600 s
-_HOUR_EVERY: Final = 60  # a sample of hours per so many of ten seconds
+_HOUR_EVERY: Final = 60  # ten-second samples per sample of the hour window
 _DAY_EVERY: Final = 360
 _HOUR_SAMPLES: Final = 7
 _DAY_SAMPLES: Final = 25
@@ -37,7 +38,7 @@ Key = TypeVar("Key")
 
 
 class Sample(NamedTuple):
-    """Totals of a flow at a moment."""
+    """The totals of a flow at one point in time."""
 
     at_s: float
     messages: int
@@ -48,7 +49,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """What came in a window: in all, per second, and on average per time."""
+    """The traffic in a time window: total, per second and per request."""
 
     amount: float
     per_second: float
@@ -56,7 +57,7 @@ class Rate:
 
 
 class Times:
-    """How long something took: a histogram."""
+    """A histogram of durations."""
 
     __slots__ = ("count", "counts", "sum_s")
 
@@ -66,19 +67,19 @@ class Times:
         self.sum_s = 0.0
 
     def add(self, seconds: float, times: int = 1) -> None:
-        """Adds one time, or the same one several times."""
+        """Record a duration, `times` times."""
         self.counts[bisect_left(TIME_CLASSES_S, seconds)] += times
         self.count += times
         self.sum_s += seconds * times
 
 
 class Flow:
-    """Messages and bytes in one direction, and how long each request took."""
+    """Message, byte, duration and request totals for one direction of traffic."""
 
     __slots__ = ("_days", "_hours", "_minutes", "_now")
 
     def __init__(self, now_s: float, samples: int = _MINUTE_SAMPLES) -> None:
-        # Totals: messages, bytes, seconds, requests. One list is the quickest to add to.
+        # Messages, bytes, seconds and requests. A single list is the fastest to update.
         self._now: list[float] = [0, 0, 0.0, 0]
         first = Sample(now_s, 0, 0, 0.0, 0)
         self._minutes = deque([first], maxlen=samples)
@@ -86,7 +87,7 @@ class Flow:
         self._days = deque([first], maxlen=_DAY_SAMPLES)
 
     def add(self, count: int, size_bytes: int, seconds: float = 0.0, requests: int = 1) -> None:
-        """Adds one request, or several that took as long each."""
+        """Record one or more requests. `seconds` is the duration of each."""
         now = self._now
         now[_MESSAGES] += count
         now[_BYTES] += size_bytes
@@ -95,30 +96,30 @@ class Flow:
 
     @property
     def messages(self) -> Meter:
-        """Messages."""
+        """The meter of the message count."""
         return Meter(self, _MESSAGES)
 
     @property
     def bytes(self) -> Meter:
-        """Bytes."""
+        """The meter of the byte count."""
         return Meter(self, _BYTES)
 
     @property
     def seconds(self) -> Meter:
-        """Seconds that requests took."""
+        """The meter of the total request duration."""
         return Meter(self, _SECONDS)
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing has come for a day."""
+        """Whether there has been no request for a day."""
         return len(self._days) == _DAY_SAMPLES and self._days[0].times == self._now[_TIMES]
 
     def total(self, field: int) -> float:
-        """Returns one of the totals."""
+        """Return the total with the given index."""
         return self._now[field]
 
     def sample(self, now_s: float, number: int) -> None:
-        """Takes note of the totals; `number` counts the samples of all flows."""
+        """Record the current totals. `number` is the sampling round, shared by all flows."""
         messages, size, seconds, times = self._now
         sample = Sample(now_s, int(messages), int(size), seconds, int(times))
         self._minutes.append(sample)
@@ -128,15 +129,15 @@ class Flow:
             self._days.append(sample)
 
     def oldest_of_hour(self) -> Sample:
-        """Returns the totals of about an hour ago."""
+        """Return the sample from about an hour ago."""
         return self._hours[0]
 
     def oldest_of_day(self) -> Sample:
-        """Returns the totals of about a day ago."""
+        """Return the sample from about a day ago."""
         return self._days[0]
 
     def before(self, at_s: float) -> Sample:
-        """Returns the newest totals noted by then, or the oldest that are known."""
+        """Return the newest sample taken at or before `at_s`, or else the oldest sample."""
         for sample in reversed(self._minutes):
             if sample.at_s <= at_s:
                 return sample
@@ -144,7 +145,7 @@ class Flow:
 
 
 class Meter:
-    """One of a flow's totals, with its recent past."""
+    """A view of one of a flow's totals and its recent rates."""
 
     __slots__ = ("_field", "_flow")
 
@@ -159,36 +160,36 @@ class Meter:
 
     @property
     def times(self) -> int:
-        """Requests."""
+        """The number of requests."""
         return int(self._flow.total(_TIMES))
 
     def minute(self, now_s: float) -> Rate:
-        """Returns the last minute's rate."""
+        """Return the rate over the last minute."""
         return self.last(now_s, 60)
 
     def hour(self, now_s: float) -> Rate:
-        """Returns the last hour's rate."""
+        """Return the rate over the last hour."""
         return self._since(self._flow.oldest_of_hour(), now_s)
 
     def day(self, now_s: float) -> Rate:
-        """Returns the last day's rate."""
+        """Return the rate over the last day."""
         return self._since(self._flow.oldest_of_day(), now_s)
 
     def last(self, now_s: float, window_s: float) -> Rate:
-        """Returns the rate of about the last so many seconds."""
+        """Return the rate over about the last `window_s` seconds."""
         return self._since(self._flow.before(now_s - window_s), now_s)
 
     def _since(self, begin: Sample, now_s: float) -> Rate:
         amount = self.amount - begin[1 + self._field]
         times = self.times - begin.times
-        # Of a shorter time a rate would say nothing.
+        # A rate over a shorter window would be meaningless.
         seconds = max(_WINDOW_MIN_S, now_s - begin.at_s)
         return Rate(amount, amount / seconds, amount / times if times else 0.0)
 
 
 @dataclass(slots=True)
 class DayTotals:
-    """Messages since the start as they stood when days began."""
+    """The message totals at the start of yesterday and of today (UTC)."""
 
     yesterday_morning: int = 0
     today_morning: int = 0
@@ -196,12 +197,12 @@ class DayTotals:
 
 @dataclass(slots=True)
 class Counters:
-    """Totals since the start, of what `Statistics` does not count.
+    """Counters since startup and last observed values that `Statistics` does not cover.
 
     Attributes:
-        unread_deleted: Messages that went before a group had read them, by topic and group.
-        clocks_ahead_s: Of other replicas, by id, as the leader saw them last.
-        nameservers: Whether this replica is registered, by address.
+        unread_deleted: Messages deleted before being consumed, by topic and consumer group.
+        clocks_ahead_s: The clock skew that the leader last measured, by replica ID.
+        nameservers: Whether this replica is registered, by nameserver address.
     """
 
     forwarded: int = 0
@@ -212,7 +213,7 @@ class Counters:
 
 
 class Statistics:
-    """What one replica has taken in and handed out."""
+    """The send and delivery statistics of one replica."""
 
     def __init__(self, now_s: float, now_ms: int, *, keys_max: int = KEYS_MAX) -> None:
         self._sampled_s = now_s
@@ -225,7 +226,7 @@ class Statistics:
         self.put_times = Times()
         self.put_days = DayTotals()
         self.got_days = DayTotals()
-        self.untracked = 0  # requests of topics and groups beyond `keys_max`
+        self.untracked = 0  # requests for topics and groups that exceeded `keys_max`
         self._topics: dict[str, Flow] = {}
         self._groups: dict[tuple[str, str], Flow] = {}
         self._returns: dict[tuple[str, str], Flow] = {}
@@ -236,14 +237,10 @@ class Statistics:
     def stored(
         self, topic: str, count: int, size_bytes: int, seconds: float, requests: int = 1
     ) -> None:
-        """Notes sends that were answered with success.
+        """Record successful sends.
 
-        Args:
-            topic: Where to.
-            count: Messages in all.
-            size_bytes: Of all.
-            seconds: How long each request took.
-            requests: How many there were.
+        `count` and `size_bytes` are totals over all `requests`. `seconds` is the duration of each
+        request.
         """
         self.put.add(count, size_bytes, seconds, requests)
         self.put_times.add(seconds, requests)
@@ -252,7 +249,7 @@ class Statistics:
             flow.add(count, size_bytes, seconds, requests)
 
     def fetched(self, group: str, topic: str, count: int, size_bytes: int) -> None:
-        """Notes a pull that found messages."""
+        """Record a pull or pop that returned messages."""
         self.got.add(count, size_bytes)
         key = (group, topic)
         flow = self._groups.get(key) or self._admit(self._groups, key)
@@ -260,56 +257,56 @@ class Statistics:
             flow.add(count, size_bytes)
 
     def read_to(self, group: str, topic_id: int, queue_id: int, offset: int) -> None:
-        """Notes how far a group has been given a queue, whether or not it has consumed that."""
-        places, place = self._places, (group, topic_id, queue_id)
-        if place in places or len(places) < PLACES_MAX:
-            places[place] = offset
+        """Record the offset up to which a group has pulled a queue, committed or not."""
+        offsets, key = self._places, (group, topic_id, queue_id)
+        if key in offsets or len(offsets) < PLACES_MAX:
+            offsets[key] = offset
 
     def found_nothing(self) -> None:
-        """Notes a pull that was answered without a message."""
+        """Record a pull or pop that returned no messages."""
         self.missed.add(1, 0)
 
     def returned(self, group: str, topic: str) -> None:
-        """Notes a message that a consumer could not process."""
+        """Record a message that a consumer sent back."""
         key = (group, topic)
         flow = self._returns.get(key) or self._admit(self._returns, key)
         if flow is not None:
             flow.add(1, 0)
 
-    # --- looking ----------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------
 
     def topic(self, name: str) -> Flow | None:
-        """Returns what was stored in a topic."""
+        """Return the flow of sends to a topic, or None."""
         return self._topics.get(name)
 
     def group(self, name: str, topic: str) -> Flow | None:
-        """Returns what a group took from a topic."""
+        """Return the flow of deliveries from a topic to a consumer group, or None."""
         return self._groups.get((name, topic))
 
     def returns(self, name: str, topic: str) -> Flow | None:
-        """Returns what a group handed back of a topic."""
+        """Return the flow of a topic's messages that a consumer group sent back, or None."""
         return self._returns.get((name, topic))
 
     def place(self, group: str, topic_id: int, queue_id: int) -> int | None:
-        """Returns how far a group was given a queue by this replica, None if it was not."""
+        """Return the offset up to which a group has pulled a queue from here, or None."""
         return self._places.get((group, topic_id, queue_id))
 
     def topics(self) -> Iterator[tuple[str, Flow]]:
-        """Yields all topics."""
+        """Yield each topic with its flow of sends, sorted."""
         yield from sorted(self._topics.items())
 
     def groups(self) -> Iterator[tuple[tuple[str, str], Flow]]:
-        """Yields all (group, topic)."""
+        """Yield each (consumer group, topic) with its flow of deliveries, sorted."""
         yield from sorted(self._groups.items())
 
     def returned_flows(self) -> Iterator[tuple[tuple[str, str], Flow]]:
-        """Yields all (group, topic) of which messages were handed back."""
+        """Yield each (consumer group, topic) with its flow of send-backs, sorted."""
         yield from sorted(self._returns.items())
 
-    # --- time -------------------------------------------------------------------------------
+    # --- sampling ---------------------------------------------------------------------------
 
     def sample(self, now_s: float, now_ms: int) -> None:
-        """Takes note of all totals; to be called every `SAMPLE_S`."""
+        """Sample all flows. Call every `SAMPLE_S` seconds."""
         self._number += 1
         for flow in (self.put, self.got, self.missed):
             flow.sample(now_s, self._number)
@@ -334,6 +331,6 @@ class Statistics:
         if len(flows) >= self._keys_max:
             self.untracked += 1
             return None
-        # As if there had been nothing at the last sample: the first rate is then one of a while.
+        # Start at zero as of the last sample, so that the first rate has a useful window.
         flow = flows[key] = Flow(self._sampled_s)
         return flow

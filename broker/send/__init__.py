@@ -1,6 +1,6 @@
-"""From a request with messages to an entry of the log, and its answer.
+"""Handlers that store produced messages: sends, replies and consumer send-backs.
 
-`intake` checks what comes in and refuses what is too large (`broker/grpc/decoding.py` for gRPC). A
-message that is sent again is recognised by its producer and number (`repeats_by_number`), or by its
-id where producers do not number (`repeats_by_id`), and is not stored again.
+`broker.append.validation` validates messages and enforces size limits (`broker.grpc.decoding` for
+gRPC). `broker.append.deduplication` recognises a retried send by producer ID and sequence number,
+or by message ID if the producer uses no sequence numbers, so that the message is stored only once.
 """

@@ -1,7 +1,7 @@
-"""Ordinary messages that come one by one and are answered one by one: those of 5.x clients.
+"""Fast path for single ordinary messages from gRPC (5.x) clients.
 
-As `short_sends` does for remoting clients, those of one turn of the event loop are one request of
-the appender. `SendProcessor.send` would store the same bytes.
+As in `remoting_fast_path`, all messages received in one iteration of the event loop become one
+appender request. The stored bytes are the same as with `SendProcessor.send`.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from dledger.model import TopicConfig
 
 
 class LoneMessage(NamedTuple):
-    """A message taken apart, every part of it checked.
+    """The validated fields of one message.
 
     Attributes:
-        unique_key: By which it is known.
-        tag: Its tag; empty without one.
-        keys: Its keys, joined by blanks.
-        shard_key: What keeps it in order with others; empty without one.
-        properties: All properties as they are stored, these among them.
-        born_timestamp_ms: When it was made.
-        body: Not compressed.
+        unique_key: The message ID chosen by the client.
+        tag: Empty if the message has no tag.
+        keys: The message keys, separated by spaces.
+        shard_key: The key that orders related messages. Empty if there is none.
+        properties: All properties in stored form, including the fields above.
+        born_timestamp_ms: The time at which the producer created the message.
+        body: The uncompressed body.
     """
 
     unique_key: str
@@ -45,7 +45,7 @@ class LoneMessage(NamedTuple):
 
 
 class _Taken(NamedTuple):
-    """A message whose outcome is awaited."""
+    """A send that is waiting for its outcome."""
 
     topic: TopicConfig
     attempt: Attempt
@@ -55,22 +55,22 @@ class _Taken(NamedTuple):
 
 
 class _Batch(SendBatch):
-    """What one turn has brought."""
+    """The gRPC sends received in one iteration of the event loop."""
 
-    __slots__ = ("taken",)
+    __slots__ = ("sends",)
 
     def __init__(self, began_s: float) -> None:
         super().__init__(began_s)
-        self.taken: list[_Taken] = []
+        self.sends: list[_Taken] = []
 
 
 class LoneSends(SendBatcher[_Batch]):
-    """Takes ordinary messages in. Runs on the serving leader only."""
+    """Batcher of single gRPC sends. Runs on the serving leader only."""
 
     def __init__(
         self, context: BrokerContext, intake: MessageIntake, message_ids: MessageIds
     ) -> None:
-        """Takes its parts; `message_ids` are those of the appender."""
+        """`message_ids` must be the table that the appender uses."""
         super().__init__(context, _Batch)
         self._intake = intake
         self._ids = message_ids
@@ -84,17 +84,17 @@ class LoneSends(SendBatcher[_Batch]):
         callback: AppendCallback,
         leave: Callable[[], None],
     ) -> None:
-        """Takes a message that is neither delayed nor transactional.
+        """Add a message that is neither delayed nor transactional to the open batch.
 
         Args:
             topic: The destination, for which `allows_fast_path` must be true.
-            message: It is stored once, however often it comes.
-            born_host: Packed address of the sender, of 8 bytes.
-            callback: As an append's.
-            leave: Sends off what the callback has answered.
+            message: The message. Retries are deduplicated by its unique key.
+            born_host: The packed address of the sender (8 bytes).
+            callback: Called with the outcome, as by `Appender.append`.
+            leave: Flushes the response that `callback` wrote.
 
         Raises:
-            DLedgerError: Refused; nothing was taken.
+            DLedgerError: The send was rejected and nothing was added.
         """
         context, body = self._context, message.body
         batch = self._batch
@@ -110,7 +110,7 @@ class LoneSends(SendBatcher[_Batch]):
             context.counters.deduplicated += 1
             return
         attempt = self._ids.begin(message_id)
-        batch.taken.append(_Taken(topic, attempt, callback, leave, len(body)))
+        batch.sends.append(_Taken(topic, attempt, callback, leave, len(body)))
         batch.places.append((topic.topic_id, queue_id))
         batch.messages.append(encoded)
         batch.stored_bytes += len(encoded.stored)
@@ -119,22 +119,22 @@ class LoneSends(SendBatcher[_Batch]):
 
     def _on_committed(self, batch: _Batch, singles: Singles) -> None:
         batch.is_answered = True
-        for taken, first, place in zip(
-            batch.taken, singles.queue_offsets, singles.physical_offsets, strict=True
+        for send, first, place in zip(
+            batch.sends, singles.queue_offsets, singles.physical_offsets, strict=True
         ):
-            call_back(taken.callback, first, [place], None)
-        for taken in batch.taken:
-            taken.leave()
+            call_back(send.callback, first, [place], None)
+        for send in batch.sends:
+            send.leave()
 
     def _on_outcome(
         self, batch: _Batch, singles: Singles, missing: Collection[int], error: DLedgerError | None
     ) -> None:
         if error is None:
             self._count(batch, missing)
-        for number, (topic, attempt, callback, _, _) in enumerate(batch.taken):
+        for number, (topic, attempt, callback, _, _) in enumerate(batch.sends):
             failure = error
             if topic.topic_id in missing:
-                failure = TopicNotFoundError(f"topic {topic.name} was deleted meanwhile")
+                failure = TopicNotFoundError(f"topic {topic.name} was deleted during the send")
             first, offsets = -1, []
             if failure is None:
                 first, offsets = singles.queue_offsets[number], [singles.physical_offsets[number]]
@@ -143,10 +143,10 @@ class LoneSends(SendBatcher[_Batch]):
                 call_back(callback, first, offsets, failure)
 
     def _count(self, batch: _Batch, missing: Collection[int]) -> None:
-        """Has the statistics know of what was stored."""
+        """Record the stored messages in the statistics."""
         took_s = self._context.clock.monotonic() - batch.began_s
         sizes: dict[str, list[int]] = {}
-        for topic, _, _, _, size in batch.taken:
+        for topic, _, _, _, size in batch.sends:
             if topic.topic_id not in missing:
                 sizes.setdefault(topic.name, []).append(size)
         for name, each in sizes.items():

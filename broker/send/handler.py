@@ -1,10 +1,8 @@
-"""SEND_MESSAGE (10), SEND_MESSAGE_V2 (310) and SEND_BATCH_MESSAGE (320).
+"""Handler for SEND_MESSAGE, SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE.
 
-A send is checked, encoded and handed to the appender, which makes one proposal of all that
-arrived in one turn of the event loop. The response is sent when the entry is durable on a majority,
-possibly before it is applied here (see `Appender._answer_early`).
-
-Which queue a message goes to whose sender leaves the choice to the broker.
+A send is validated, encoded and passed to the appender, which combines the sends of one loop
+iteration into one Raft proposal. The response is sent when the entry is durable on a majority,
+possibly before this replica applies it.
 """
 
 from __future__ import annotations
@@ -68,15 +66,16 @@ _SHARDING_KEY = Property.SHARDING_KEY.encode()
 
 
 class QueueChoice:
-    """Takes turns, but keeps messages of one key together."""
+    """Queue selection for sends that name no queue: by shard key, else round robin."""
 
     def __init__(self) -> None:
         self._next = 0
 
     def choose(self, topic: TopicConfig, shard_key: str) -> int:
-        """Returns a queue that may be written.
+        """Return the ID of a writable queue.
 
-        A key goes to the same queue as our own client sends it to, as long as their number stays.
+        A shard key maps to the queue that dledger's client would choose, as long as the queue count
+        does not change.
         """
         if shard_key:
             return queue_for(topic, abs(java_hash(shard_key)))
@@ -85,7 +84,7 @@ class QueueChoice:
 
 
 def shard_key_of(properties: str) -> str:
-    """Returns the shard key among properties; empty without one."""
+    """Return the shard key in a properties string, or "" if there is none."""
     if Property.SHARDING_KEY not in properties:
         return ""
     key = get_property(properties.encode(errors="replace"), _SHARDING_KEY)
@@ -98,17 +97,17 @@ _SEQUENCE_MAX = 1 << 62
 
 
 class SendHeader(SendMessageHeaderV2, kw_only=True):
-    """The header of a send with what replicas add that take messages of 5.x clients.
+    """A send header with the extra field that replicas add for gRPC clients.
 
     Attributes:
-        once: The message's unique key stays the same in every attempt to send it.
+        once: The unique key is the same in every retry, so it can be used to deduplicate.
     """
 
     once: bool = field(name=EXT_ONCE, default=False)
 
 
 class LongSendHeader(SendMessageHeader, kw_only=True):
-    """The same with long field names."""
+    """The equivalent of `SendHeader` with long field names."""
 
     once: bool = field(name=EXT_ONCE, default=False)
 
@@ -117,7 +116,7 @@ _Header = LongSendHeader | SendHeader
 
 
 class SendProcessor:
-    """Takes messages in. Runs on the serving leader only."""
+    """General handler for all kinds of sends. Runs on the serving leader only."""
 
     def __init__(
         self,
@@ -131,17 +130,10 @@ class SendProcessor:
         store_host: bytes,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
-        """Prepares the processor.
+        """Create the handler and its remoting fast path.
 
-        Args:
-            context: The broker's parts.
-            catalog: Topics and groups.
-            intake: Encodes messages.
-            delays: Where delayed messages wait.
-            transactions: Takes half messages.
-            lock_clock: By which locks on queues expire.
-            store_host: Packed address in message ids.
-            redirect: Takes a request that had no effect because this replica stopped leading.
+        `store_host` is the packed address used in message IDs. `redirect` receives requests that
+        had no effect because this replica lost leadership.
         """
         self._context = context
         self._catalog = catalog
@@ -162,12 +154,12 @@ class SendProcessor:
         needs=[published()],
     )
     def send(self, connection: Connection, command: Command) -> None:
-        """Answers a send once its messages are committed.
+        """Store the messages of a send and respond when they are committed.
 
         Raises:
-            DLedgerError: Refused; nothing was proposed.
+            DLedgerError: The send was rejected and nothing was proposed.
         """
-        self.short.flush()  # what came before on this connection comes before in its queue
+        self.short.flush()  # keep this send behind earlier fast-path sends
         header: _Header
         if command.code == RequestCode.SEND_MESSAGE:
             header = command.header(LongSendHeader)
@@ -186,7 +178,7 @@ class SendProcessor:
 
         def created(made: TopicConfig | None, error: DLedgerError | None) -> None:
             if made is None:
-                # Whether the topic will exist may be unknown; the message certainly is not stored.
+                # The topic's creation may be indeterminate, but the message was not stored.
                 self._fail(connection, command, definite_failure(error, f"topic {name}"))
                 return
             try:
@@ -209,7 +201,7 @@ class SendProcessor:
             queue_id = queue_of_priority(
                 topic, header.properties, command.body if is_batch else b""
             )
-        else:  # who numbers his sends by queue has chosen by priority himself
+        else:  # a producer that uses sequence numbers has already chosen the priority queue
             queue_id = self._choose_queue(topic, header.queue_id, header.properties)
         if not is_batch and is_half(header.sys_flag, header.properties):
             now_s = self._context.clock.monotonic()
@@ -245,7 +237,7 @@ class SendProcessor:
         began_s = context.clock.monotonic()
         context.quotas.send(topic, count, len(command.body), began_s)
         store_host = self._store_host
-        # RocketMQ's clients can recall only what they have sent with a time.
+        # RocketMQ's clients can recall messages with a delivery time, but not with a delay level.
         has_handle = place.name != names.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
 
         def appended(
@@ -272,7 +264,7 @@ class SendProcessor:
             connection.reply(command, 0, ext)
 
         appender, messages = context.appender, intake.messages
-        # Set before the callback: that always comes later.
+        # `appended` reads this result. It is never called before the append returns.
         if message_id is None:
             leave = connection.flush if parking is None else None
             repeats = appender.append(place, place_queue, messages, appended, identity, leave=leave)
@@ -280,9 +272,10 @@ class SendProcessor:
             repeats = appender.append_once(place, place_queue, messages, appended, message_id)
 
     def _divert_dead(self, header: _Header) -> None:
-        """Sends a message that was tried too often to the dead letters of its group.
+        """Redirect a send to a retry topic to the dead-letter topic if retries are exhausted.
 
-        Members that consume in order send nothing back before they give a message up.
+        Ordered consumers, which hold queue locks, send a message back only when they abandon it, so
+        their messages are always dead-lettered.
         """
         group = self._context.store.group(header.topic[len(RETRY_PREFIX) :])
         if group is not None and (
@@ -305,7 +298,7 @@ class SendProcessor:
         topic: TopicConfig,
         queue_id: int,
     ) -> None:
-        """Stores a half message; the answer names its own places, by which it is ended."""
+        """Store a half message and respond with the offsets that END_TRANSACTION must name."""
 
         def opened(
             half_offset: int, physical_offsets: list[int], error: DLedgerError | None, key: str
@@ -335,12 +328,12 @@ class SendProcessor:
         )
 
     def _born_host(self, connection: Connection, command: Command) -> bytes:
-        """Returns the packed address of whoever made the message.
+        """Return the packed address of the message's producer.
 
-        A follower that forwards a request says where it came from.
+        For a forwarded request, this is the original address that the follower reports.
         """
         raw, guard = command.raw_ext, self._context.guard
-        # Looked for in the raw bytes first: decoding all fields once more costs what sending does.
+        # Search the raw bytes first: decoding all fields again would double the cost of a send.
         if raw is None or _FORWARDED_MARK in bytes(raw):
             forwarded = command.ext.get(EXT_BORN_HOST)
             if forwarded and (guard is None or guard.is_server(connection)):
@@ -361,12 +354,12 @@ class SendProcessor:
         return self._queues.choose(topic, shard_key_of(properties))
 
     def _new_topic(self, header: _Header) -> TopicConfig:
-        """Returns the topic that this send may create.
+        """Return the configuration of the topic that this send creates automatically.
 
         Raises:
-            InvalidParameterError: The name breaks the rules.
-            GroupNotFoundError: A retry topic of a group that does not exist.
-            TopicNotFoundError: Topics are not created by sends, or not from this template.
+            InvalidParameterError: The topic name is invalid.
+            GroupNotFoundError: It is the retry or dead-letter topic of an unknown consumer group.
+            TopicNotFoundError: Automatic creation is off, or is not allowed from this template.
         """
         name = header.topic
         validate_topic(name)
@@ -397,17 +390,19 @@ class SendProcessor:
 
 
 def _identity(header: _Header) -> SendIdentity | None:
-    """Returns by what a repetition of the request is known; None for other clients than ours.
+    """Return the producer ID and sequence number, or None for other clients than dledger's.
 
     Raises:
-        InvalidParameterError: It makes no sense.
+        InvalidParameterError: The fields are malformed, or the send names no queue.
     """
     digits = header.producer_id
     if not digits:
         return None
     sequence = header.sequence
     if sequence is None or not 0 <= sequence <= _SEQUENCE_MAX:
-        raise InvalidParameterError(f"{EXT_SEQUENCE} {sequence} must lie in 0..{_SEQUENCE_MAX}")
+        raise InvalidParameterError(
+            f"invalid {EXT_SEQUENCE} {sequence}: expected 0 to {_SEQUENCE_MAX}"
+        )
     if header.queue_id < 0:
         raise InvalidParameterError(f"a send with {EXT_PRODUCER_ID} must name its queue")
     try:

@@ -1,11 +1,12 @@
-"""The short way of single sends: what one turn brought of them is taken in one go.
+"""Fast path for single ordinary messages from remoting clients.
 
-Most sends are of one kind: one message, not delayed, not transactional, to a queue that exists.
-For them no command, no proposal part and no callback is made for each: those of one turn of the
-event loop, of all connections and to all queues, are one request of the appender, and the answers
-to each connection leave in one go. Whatever is not certainly of that kind is left to
-`SendProcessor.send`, and so is every refusal: both ways store and answer the same bytes
-(tests/property/broker/test_short_sends.py).
+Most sends carry one message that is neither delayed nor transactional, for a queue that exists.
+These skip the per-request command object, proposal part and callback. All such sends of one loop
+iteration, across connections and queues, become one appender request, and each connection's
+responses are written together.
+
+Every other send, including every send that would be rejected, goes to `SendProcessor.send`. A
+property test checks that both routes store the same bytes and send the same responses.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from dledger.remoting.send_codec import SendAnswers, decode_send, may_be_send
 from dledger.remoting.server import Connection
 
 ANSWER_FIELDS: Mapping[str, str] = MappingProxyType(
-    {"MSG_REGION": REGION, "TRACE_ON": "true"}  # what every answer says beside the place
+    {"MSG_REGION": REGION, "TRACE_ON": "true"}  # included in every send response
 )
 _DESTINATIONS_MAX = 1024
 _BORN_HOST = "born_host"
@@ -42,7 +43,7 @@ Fail = Callable[[Connection, Command, DLedgerError], None]
 
 
 class _Destination:
-    """What sends to a topic have in common."""
+    """Cached data shared by the sends to one topic."""
 
     __slots__ = ("queue_count", "template", "topic", "topic_id")
 
@@ -54,33 +55,30 @@ class _Destination:
 
 
 class _Batch(SendBatch):
-    """Sends of all connections, in the order in which they came, until they are answered."""
+    """Sends from all connections that await their responses, in order of arrival."""
 
     __slots__ = ("frames", "opaques", "shares", "topics")
 
     def __init__(self, began_s: float) -> None:
         super().__init__(began_s)
-        self.topics: dict[int, str] = {}  # names by topic id
-        # One for each send.
+        self.topics: dict[int, str] = {}  # topic names by ID
+        # One item per send.
         self.frames: list[Frame] = []
         self.opaques: list[int] = []
-        # Connections, how many of the sends came over each, and bytes in their bodies.
+        # Consecutive sends by connection: (connection, send count, total body bytes).
         self.shares: list[tuple[Connection, int, int]] = []
 
 
 class ShortSends(SendBatcher[_Batch]):
-    """Takes ordinary sends in. Runs on the serving leader only."""
+    """Batcher of single remoting sends. Runs on the serving leader only."""
 
     def __init__(
         self, context: BrokerContext, intake: MessageIntake, *, store_host: bytes, fail: Fail
     ) -> None:
-        """Prepares it.
+        """Create the fast path.
 
-        Args:
-            context: The broker's parts.
-            intake: Encodes messages.
-            store_host: Packed address in message ids.
-            fail: Answers a request that was refused after it was taken, or redirects it.
+        `store_host` is the packed address used in message IDs. `fail` responds to or redirects a
+        request that fails after it joined a batch.
         """
         super().__init__(context, _Batch)
         self._intake = intake
@@ -90,10 +88,13 @@ class ShortSends(SendBatcher[_Batch]):
         self._batch_bytes_max = min(BATCH_BYTES_MAX, context.appender.request_bytes_max // 2)
 
     def take(self, connection: Connection, frames: deque[Frame]) -> bool:
-        """Takes ordinary sends from the front, as many as there are room for; whether any.
+        """Move eligible sends from the head of `frames` to the open batch, up to its capacity.
 
-        They are handed over at the end of the turn, and answered once their messages are
-        committed.
+        The batch is flushed at the end of the loop iteration. The responses follow when the
+        messages are committed.
+
+        Returns:
+            Whether at least one send was taken.
         """
         if not may_be_send(frames[0]):
             return False
@@ -169,13 +170,13 @@ class ShortSends(SendBatcher[_Batch]):
             self._answer(batch, singles, missing)
 
     def _destination(self, name: str, sys_flag: int) -> _Destination | None:
-        """Returns a topic that ordinary sends may go to, None if it is not certainly one."""
+        """Return and cache the destination, or None if the general handler is needed."""
         topic = self._context.store.topic(name)
         if (
             topic is None
             or not allows_fast_path(topic, self._context.config.broker_name)
             or sys_flag & TRANSACTION_BITS
-            or topic.attributes  # quotas are counted one by one
+            or topic.attributes  # quotas are charged per request
         ):
             return None
         try:
@@ -188,7 +189,7 @@ class ShortSends(SendBatcher[_Batch]):
         return destination
 
     def _answer(self, batch: _Batch, singles: Singles, missing: Collection[int]) -> None:
-        """Answers with the places of the messages; in missing topics nothing was stored."""
+        """Respond with each message's offsets, or with an error if its topic is in `missing`."""
         took_s = self._context.clock.monotonic() - batch.began_s
         topics = batch.topics
         counts, sizes = dict.fromkeys(topics, 0), dict.fromkeys(topics, 0)
@@ -198,7 +199,7 @@ class ShortSends(SendBatcher[_Batch]):
         refused: dict[int, DLedgerError] = {}
         for topic_id, name in topics.items():
             if topic_id in missing:
-                gone = TopicNotFoundError(f"topic {name} was deleted meanwhile")
+                gone = TopicNotFoundError(f"topic {name} was deleted during the send")
                 for number, (at, _) in enumerate(batch.places):
                     if at == topic_id:
                         refused[number] = gone
@@ -215,7 +216,7 @@ class ShortSends(SendBatcher[_Batch]):
         self._reply(batch, answers, refused)
 
     def _reply(self, batch: _Batch, answers: list[bytes], refused: dict[int, DLedgerError]) -> None:
-        """Answers each connection's sends in one go, but for those that were refused."""
+        """Write each connection's successful responses together and fail the other sends."""
         stop = 0
         for connection, count, size in batch.shares:
             start, stop = stop, stop + count
@@ -234,7 +235,7 @@ class ShortSends(SendBatcher[_Batch]):
 
 
 def peer_host(connection: Connection) -> bytes:
-    """Returns the packed address of a connection's peer."""
+    """Return the packed address of a connection's peer."""
     known = connection.context.get(_BORN_HOST)
     if isinstance(known, bytes):
         return known
@@ -244,10 +245,10 @@ def peer_host(connection: Connection) -> bytes:
 
 
 def packed_host(ip: str, port: str) -> bytes:
-    """Returns a packed address.
+    """Return an address in the 8-byte form used in stored messages.
 
-    IPv6 senders are stored as an unspecified IPv4 address, because several clients cannot read
-    anything else.
+    IPv6 and malformed addresses become the unspecified IPv4 address, because several clients can
+    decode only IPv4.
     """
     try:
         packed = pack_host(ip, int(port))

@@ -1,10 +1,10 @@
-"""SEND_REPLY_MESSAGE (324, 325): an answer on its way to the client that asked.
+"""Handler for SEND_REPLY_MESSAGE and SEND_REPLY_MESSAGE_V2 (request-reply messaging).
 
-The answer is pushed (326) over the connection of the producer that asked, which names itself in the
-request's REPLY_TO_CLIENT. Only the leader does this: producers send their heartbeats to leaders, or
-stay with one that has handed over.
+The reply is pushed with PUSH_REPLY_MESSAGE_TO_CLIENT to the requesting producer, whose client ID is
+in the REPLY_TO_CLIENT property. Only the leader handles replies, because producers send heartbeats
+to the leader or stay connected to a former leader.
 
-Source: RocketMQ `ReplyMessageProcessor`. We differ: answers are not stored.
+Source: RocketMQ `ReplyMessageProcessor`. Unlike RocketMQ, dledger does not store replies.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from dledger.remoting.commands import Command
 from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
 from dledger.remoting.server import Connection
 
-# After a change of leader clients need a moment to say that they are here.
+# After a leader change, clients need a moment to register with the new leader.
 _APPEAR_S = 0.7
-_APPEAR_PAUSE_S = 0.05  # and then twice that, and so on
+_APPEAR_PAUSE_S = 0.05  # doubles after each attempt
 _PUSH_TIME = "PUSH_REPLY_TIME"
 
 
 class ReplyNotDeliveredError(RequestError):
-    """The client that asked is not here, or did not take the answer."""
+    """The requesting client is not connected or did not accept the reply."""
 
     response_code = ResponseCode.SYSTEM_ERROR
 
 
 class ReplyProcessor:
-    """Passes answers on. Runs on the serving leader only."""
+    """Handler that delivers replies to requesting clients. Runs on the serving leader only."""
 
     def __init__(self, context: BrokerContext, producers: ProducersElsewhere) -> None:
         self._context = context
@@ -61,11 +61,11 @@ class ReplyProcessor:
         ],
     )
     async def reply(self, connection: Connection, command: Command) -> None:
-        """Answers once the client that asked has taken the answer.
+        """Push a reply to the requesting client and respond once the client accepts it.
 
         Raises:
-            ReplyNotDeliveredError: It is not connected, or did not take it in time.
-            DLedgerError: Refused.
+            ReplyNotDeliveredError: The client is not connected or did not accept it in time.
+            DLedgerError: The request was rejected.
         """
         header: SendMessageHeader | SendMessageHeaderV2
         if command.code == RequestCode.SEND_REPLY_MESSAGE:
@@ -73,7 +73,9 @@ class ReplyProcessor:
         else:
             header = command.header(SendMessageHeaderV2)
         if header.topic != names.reply_topic(self._context.config.cluster_name):
-            raise InvalidParameterError(f"{header.topic} is not the topic of replies")
+            raise InvalidParameterError(
+                f"invalid topic {header.topic} for a reply: expected the cluster's reply topic"
+            )
         if len(command.body) > MESSAGE_BODY_BYTES_MAX:
             raise MessageRejectedError(
                 f"message body of {len(command.body)} bytes exceeds {MESSAGE_BODY_BYTES_MAX}"
@@ -116,7 +118,7 @@ class ReplyProcessor:
     async def _push(
         self, client_id: str, ext: dict[str, object], command: Command
     ) -> Command | None:
-        """Hands the answer to the client that asked, waiting a little for it to appear."""
+        """Push the reply, waiting briefly for the client to register. None if it does not."""
         if not client_id:
             return None
         pause_s, left_s = _APPEAR_PAUSE_S, _APPEAR_S

@@ -1,4 +1,4 @@
-"""CONSUMER_SEND_MESSAGE_BACK (36): a consumer could not process a message."""
+"""Handler for CONSUMER_SEND_MESSAGE_BACK, by which a consumer returns a failed message."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ logger = logging.getLogger(__name__)
 
 
 class NoSuchMessageError(RequestError):
-    """The message to be sent back is not held here (any more). Nothing was done."""
+    """The message to send back is not stored here. The request had no effect."""
 
 
 class SendBackProcessor:
-    """Stores failed messages for their group to get again, or for nobody. Serving leader only."""
+    """Handler that stores failed messages for redelivery or as dead letters. Leader only."""
 
     def __init__(
         self,
@@ -56,15 +56,10 @@ class SendBackProcessor:
         store_host: bytes,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
-        """Prepares the processor.
+        """Create the handler.
 
-        Args:
-            context: The broker's parts.
-            catalog: Topics and groups.
-            reader: Finds the messages.
-            delays: Where they wait.
-            store_host: Packed address in message ids.
-            redirect: Takes a request that had no effect because this replica stopped leading.
+        `store_host` is the packed address used in message IDs. `redirect` receives requests that
+        had no effect because this replica lost leadership.
         """
         self._context = context
         self._catalog = catalog
@@ -80,10 +75,10 @@ class SendBackProcessor:
         needs=[on_group(SUB, "group"), checks("Sub on the message's own topic")],
     )
     def send_back(self, connection: Connection, command: Command) -> None:
-        """Answers once the message is committed where it waits.
+        """Copy a message for redelivery or dead-lettering, and respond when it is committed.
 
         Raises:
-            DLedgerError: Refused; nothing was proposed.
+            DLedgerError: The request was rejected and nothing was proposed.
         """
         header = command.header(ConsumerSendBackHeader)
         self._context.gate.check()
@@ -137,7 +132,7 @@ class SendBackProcessor:
         header: ConsumerSendBackHeader,
         topic: TopicConfig,
     ) -> tuple[TopicConfig, int, EncodedMessage]:
-        """Returns the copy to store, and where."""
+        """Return the destination topic, the queue ID and the encoded copy."""
         queue_id = next(self._turn) % max(1, topic.write_queue_count)
         parking = self._parking(back, header, queue_id)
         properties = back.properties

@@ -1,1 +1,1 @@
-"""Topics and consumer groups: their settings and quotas."""
+"""Creating, changing, deleting and describing topics and consumer groups."""

@@ -1,7 +1,7 @@
-"""Attributes of topics and consumer groups: named texts that are changed one by one. Pure.
+"""Attributes of topics and consumer groups: string pairs changed individually. No I/O.
 
-Any name can be an attribute. Some that RocketMQ gives a meaning to would have none here: they are
-refused, rather than promise what nobody keeps.
+Any name is allowed. Some attributes that RocketMQ interprets would have no effect in dledger, so
+unsupported values for them are rejected instead of being ignored.
 """
 
 from __future__ import annotations
@@ -15,16 +15,15 @@ from dledger.errors import InvalidParameterError
 COUNT_MAX: Final = 64
 LENGTH_MAX: Final = 256
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]+")
-# What topics are here, whatever their attributes say.
+# Attributes for which dledger supports only one value.
 _FIXED: Final = {"cleanup.policy": "DELETE", "queue.type": "SimpleCQ", "reserve.time": "-1"}
 
 
 def change_attributes(attributes: Mapping[str, str], text: str) -> dict[str, str]:
-    """Returns a topic's attributes after changes like `+message.type=FIFO,-other`.
+    """Return a topic's attributes after applying changes like `+message.type=FIFO,-other`.
 
     Raises:
-        InvalidParameterError: A part has another form, there are too many or too long ones, or one
-            would have no effect.
+        InvalidParameterError: A change is malformed, exceeds a limit or is not supported.
     """
     changes: dict[str, str] = {}
     for part in filter(None, (piece.strip() for piece in text.split(","))):
@@ -41,17 +40,17 @@ def change_attributes(attributes: Mapping[str, str], text: str) -> dict[str, str
 
 
 def alter(attributes: Mapping[str, str], changes: Mapping[str, str]) -> dict[str, str]:
-    """Returns attributes after changes: `+name` or `name` sets one, `-name` removes one.
+    """Return attributes after applying changes: `+name` or `name` sets, `-name` removes.
 
     Raises:
-        InvalidParameterError: A name is bad, or there are too many or too long ones.
+        InvalidParameterError: A name is invalid, or a length or count limit is exceeded.
     """
     changed = dict(attributes)
     for signed, value in changes.items():
         name = signed[1:] if signed[:1] in ("+", "-") else signed
         if len(signed) + len(value) >= LENGTH_MAX or not _NAME.fullmatch(name):
             raise InvalidParameterError(f"attribute {signed[:80]!r} has a bad name or is too long")
-        changed.pop(f"+{name}", None)  # as older programs have stored it
+        changed.pop(f"+{name}", None)  # older versions stored the sign with the name
         if signed[0] == "-":
             changed.pop(name, None)
         else:

@@ -1,7 +1,7 @@
-"""Topics and consumer groups: looking them up, and creating them as replicated entries.
+"""On-demand creation of topics and consumer groups through Raft.
 
-Whoever needs a topic that does not exist yet may ask for it many times before the first proposal
-is applied: all who wait share that one proposal.
+Many requests can need the same missing topic or group before its creation is applied. They all
+share one proposal.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ Created = Callable[[T | None, DLedgerError | None], None]
 
 
 class NotCreatedYetError(RequestError):
-    """What a request needs could not be created in time. The request itself had no effect."""
+    """A required topic or group was not created in time. The request had no effect."""
 
     retryable = True
     response_code = ResponseCode.SERVICE_NOT_AVAILABLE
 
 
 def check_room(name: str, limit: int, known: Mapping[str, object], wanted: Set[str]) -> None:
-    """Returns if those that are wanted and not known yet may be made.
+    """Check that adding the `wanted` names to the `known` ones stays within `limit`.
 
     Raises:
-        FlowControlError: There would be more than the limit of this name.
+        FlowControlError: The limit would be exceeded. `name` is the setting to report.
     """
     new = wanted - known.keys()
     if new and len(known) + len(new) > limit:
@@ -50,9 +50,9 @@ def check_room(name: str, limit: int, known: Mapping[str, object], wanted: Set[s
 
 
 def definite_failure(error: DLedgerError | None, what: str) -> DLedgerError:
-    """Returns the failure of a request whose topic or group was not created.
+    """Return a definite error for a request whose topic or group was not created.
 
-    Whether that will still come into being may be unknown; the request certainly had no effect.
+    The outcome of the creation may be unknown, but the request itself had no effect.
     """
     if error is not None and error.definite:
         return error
@@ -60,13 +60,13 @@ def definite_failure(error: DLedgerError | None, what: str) -> DLedgerError:
 
 
 class _Creations(Generic[T]):
-    """Proposals under way by name, and who waits for each."""
+    """The creations in flight, by name, with their callbacks."""
 
     def __init__(self) -> None:
         self.waiting: dict[str, list[Created[T]]] = {}
 
     def join(self, name: str, callback: Created[T]) -> bool:
-        """Adds a callback; returns whether the proposal is still to be made."""
+        """Add a callback. Return True if it is the first, so the caller must propose."""
         waiting = self.waiting.get(name)
         if waiting is not None:
             waiting.append(callback)
@@ -75,13 +75,13 @@ class _Creations(Generic[T]):
         return True
 
     def finish(self, name: str, made: T | None, error: DLedgerError | None) -> None:
-        """Tells everybody who waits."""
+        """Call and remove all callbacks for a name."""
         for callback in self.waiting.pop(name, ()):
             callback(made, error)
 
 
 class Catalog:
-    """The broker's view of topics and groups."""
+    """Creator of topics and consumer groups on demand."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class Catalog:
         gate: WriteGate,
         clients: ClientRegistry,
     ) -> None:
-        """Takes its parts; `config` returns the settings as they hold now."""
+        """`config` returns the current settings, which can change at run time."""
         self._read_config = config
         self._store = store
         self._raft = raft
@@ -105,7 +105,7 @@ class Catalog:
         return self._read_config()
 
     def system_topics(self) -> list[TopicConfig]:
-        """Returns the topics that every broker group has."""
+        """Return the topics that every broker group has."""
         config = self._config
         return names.system_topics(
             cluster_name=config.cluster_name,
@@ -115,24 +115,24 @@ class Catalog:
         )
 
     def template(self, name: str) -> TopicConfig | None:
-        """Returns the topic after whose model sends may create others, None if they may not."""
+        """Return a template topic, or None if sends may not create topics from it."""
         if not self._config.auto_create_topics:
             return None
         topic = self._store.topic(name)
         if topic is None:
-            # The first leader has not stored the system topics yet.
+            # The first leader has not created the system topics yet.
             topic = next((t for t in self.system_topics() if t.name == name), None)
         if topic is None or not topic.permission & Permission.INHERIT:
             return None
         return topic
 
     def ensure_topic(self, config: TopicConfig, callback: Created[TopicConfig]) -> None:
-        """Creates a topic unless it exists; the callback gets the topic as it is.
+        """Create a topic unless it exists, and pass its stored configuration to `callback`.
 
         Raises:
-            DLedgerError: Refused at once; the callback is not called.
+            DLedgerError: The creation was rejected immediately. `callback` is not called.
 
-        Durability: when called back without an error, the topic is committed and applied here.
+        Durability: the topic is committed and applied here before a successful callback.
         """
         existing = self._store.topic(config.name)
         if existing is not None:
@@ -146,16 +146,16 @@ class Catalog:
             self._let_groups_begin(config)
 
     def may_create_group(self, name: str) -> bool:
-        """Tells whether a client that names a group brings it into being."""
+        """Return whether a consumer group may be created automatically on first use."""
         return self._config.auto_create_groups or names.is_system_group(name)
 
     def ensure_group(self, name: str, callback: Created[GroupConfig]) -> None:
-        """Creates a consumer group unless it exists; the callback gets the group as it is.
+        """Create a consumer group unless it exists, and pass its configuration to `callback`.
 
         Raises:
-            DLedgerError: Refused at once; the callback is not called.
+            DLedgerError: The creation was rejected immediately. `callback` is not called.
 
-        Durability: as `ensure_topic`.
+        Durability: as for `ensure_topic`.
         """
         existing = self._store.group(name)
         if existing is not None:
@@ -169,9 +169,9 @@ class Catalog:
             self._propose(command, name, self._groups, GroupConfig)
 
     def ensure_group_soon(self, name: str) -> None:
-        """Creates a group in the background if this replica leads; otherwise the leader will.
+        """Create a consumer group in the background. Do nothing unless this replica leads.
 
-        Clients name their group again and again, so that a failure needs no retry here.
+        A failure is not retried, because the client's next request triggers another attempt.
         """
         if name in self._groups.waiting or not self._raft.is_serving:
             return
@@ -181,7 +181,7 @@ class Catalog:
             logger.debug("group not created: group=%s reason=%s", name, error)
 
     def ensure_topic_soon(self, config: TopicConfig) -> None:
-        """Creates a topic in the background if this replica leads."""
+        """Create a topic in the background. Do nothing unless this replica leads."""
         if config.name in self._topics.waiting or not self._raft.is_serving:
             return
         try:
@@ -190,7 +190,7 @@ class Catalog:
             logger.debug("topic not created: topic=%s reason=%s", config.name, error)
 
     def _let_groups_begin(self, config: TopicConfig) -> None:
-        """Lets groups that wait for a topic, or knew an earlier one, begin with it."""
+        """Commit initial offsets for a new topic's subscribers and former consumer groups."""
         if config.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
             return
         groups = set(self._clients.groups_of_topic(config.name, sharing_only=True))

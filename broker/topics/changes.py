@@ -1,11 +1,12 @@
-"""Changes topics so that nothing stored in them gets out of reach. Serving leader only.
+"""Topic changes that never make stored messages unreachable. Serving leader only.
 
-**Queues that come**: groups that know the topic begin at their beginning; see `beginnings`.
+**Added queues.** Consumer groups that already use the topic start at the first offset of each new
+queue. See `initial_offsets`.
 
-**Queues that go away** are written no more by producers that look at the route, which all do
-within half a minute, and read until every group of the topic has consumed them, or retention has
-emptied them: until then `read_queue_count` stays, and `read_queue_goal` says where it is to come
-to. What gets into a queue that has gone brings the queue back for as long as it takes.
+**Removed queues.** Producers stop writing to them when they refresh the route, within 30 s. The
+queues stay readable until every consumer group has consumed them or retention has emptied them.
+Until then `read_queue_count` is unchanged and `read_queue_goal` holds the target count. If a
+message arrives in a removed queue, the queue is restored until it is drained again.
 """
 
 from __future__ import annotations
@@ -30,36 +31,39 @@ from dledger.remoting.client import RemotingClient
 logger = logging.getLogger(__name__)
 
 CHECK_S: Final = 10.0
-# Producers may know an old route for 30 s, and then have a message under way.
+# A producer may use a stale route for 30 s and then still have a send in flight.
 QUIET_S: Final = 60.0
 QUEUES_PER_TURN: Final = 10_000
 
 
 class _Consumed(NamedTuple):
-    """Up to which offset a queue is consumed, but for groups that consume other topics now."""
+    """The offset up to which a queue is consumed, except by the `absent` groups.
+
+    Absent groups currently subscribe to other topics only.
+    """
 
     offset: int
     absent: frozenset[str]
 
 
 class TopicChanges:
-    """Puts topics, and looks after those that lose queues."""
+    """Writer of topic configurations, which also drains removed queues."""
 
     def __init__(self, context: BrokerContext, client: RemotingClient) -> None:
         self._context = context
         self._client = client
-        # By topic id, how much its queues that go away hold, and since when it is no more.
+        # By topic ID: the sum of the draining queues' end offsets, and when it last changed.
         self._quiet: dict[int, tuple[int, float]] = {}
-        # By topic id and queue id, of the queues that are gone and consumed.
+        # Removed queues known to be consumed, by (topic ID, queue ID).
         self._consumed: dict[tuple[int, int], _Consumed] = {}
 
     async def put(self, config: TopicConfig) -> None:
-        """Creates a topic, or changes it to these settings; queues go away once consumed.
+        """Create or update a topic. Surplus queues are removed once they are consumed.
 
         Raises:
-            DLedgerError: As `RaftNode.submit`. It can be repeated.
+            DLedgerError: As for `RaftNode.submit`. The call can be retried.
 
-        Durability: committed on a majority and applied here.
+        Durability: committed on a majority and applied here on return.
         """
         existing = self._context.store.topic(config.name)
         if existing is not None:
@@ -68,11 +72,11 @@ class TopicChanges:
         try:
             await self._finish(config.name)
         except DLedgerError as error:
-            # What was asked for is done; the queues are looked at again and again.
-            logger.info("queues are removed later: topic=%s reason=%s", config.name, error)
+            # The update has succeeded, and the periodic check will retry the removal.
+            logger.info("queue removal postponed: topic=%s reason=%s", config.name, error)
 
     async def run(self) -> None:
-        """Looks after topics now and then, for ever."""
+        """Check the removed and draining queues periodically, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
             if self._context.raft.is_serving:
@@ -82,7 +86,7 @@ class TopicChanges:
                     logger.info("removing queues failed, trying again later: reason=%s", error)
 
     async def look(self) -> None:
-        """Lets queues go that are consumed, and brings those back that are not."""
+        """Remove drained queues and restore removed queues that have unconsumed messages."""
         store = self._context.store
         self._quiet = {of: at for of, at in self._quiet.items() if store.topic_by_id(of)}
         self._consumed = {q: at for q, at in self._consumed.items() if store.topic_by_id(q[0])}
@@ -110,7 +114,7 @@ class TopicChanges:
         )
 
     async def _submit(self, config: TopicConfig) -> None:
-        """Puts a topic, and lets the groups that know it begin in its new queues."""
+        """Store a topic, with initial offsets in its new queues for its consumer groups."""
         store = self._context.store
         wanted = [commands.encode_put_topic(config)]
         queues = new_queues(store, config)
@@ -122,17 +126,19 @@ class TopicChanges:
                     self._client, own.nameservers, config.name, here=own.broker_name
                 )
             wanted += encode_beginnings(store, config.name, queues, groups)
-        # Proposed in one turn of the loop, so that nothing comes between.
+        # Propose all in one loop iteration, so that no other entry comes between them.
         submitted = map(self._context.raft.submit, wanted)
         put, *begun = await asyncio.gather(*submitted, return_exceptions=True)
         if isinstance(put, BaseException):
             raise put
         for failure in begun:
             if isinstance(failure, BaseException):
-                raise PartlyDoneError(f"the topic was created, its groups were not: {failure}")
+                raise PartlyDoneError(
+                    f"the topic was stored, but not its initial offsets: {failure}"
+                )
 
     async def _finish(self, name: str) -> None:
-        """Lets the queues go that a topic is to lose, if all of them are consumed."""
+        """Remove a topic's draining queues if all of them are idle and consumed."""
         topic = self._context.store.topic(name)
         if topic is None or not topic.read_queue_goal:
             return
@@ -150,7 +156,7 @@ class TopicChanges:
             logger.info("queues removed: topic=%s queues=%d", name, topic.read_queue_goal)
 
     def _is_quiet(self, topic: TopicConfig, queue_ids: range) -> bool:
-        """Tells whether producers have ceased to send to queues, or never did."""
+        """Return whether the queues were never written or have been idle for `QUIET_S`."""
         bounds = self._context.store.queue_bounds
         held = sum(bounds(topic.topic_id, queue_id)[1] for queue_id in queue_ids)
         now_s = self._context.clock.monotonic()
@@ -161,7 +167,7 @@ class TopicChanges:
         return held == 0 or now_s - since_s >= QUIET_S
 
     def _is_stray(self, topic: TopicConfig, queue_id: int) -> bool:
-        """Tells whether a queue that nobody reads holds what somebody has not consumed."""
+        """Return whether a removed queue has messages that a group has not consumed."""
         if queue_id < max(topic.read_queue_count, topic.write_queue_count):
             return False
         queue = (topic.topic_id, queue_id)
@@ -177,7 +183,7 @@ class TopicChanges:
         return False
 
     def _stays_consumed(self, topic: str, queue: tuple[int, int], high: int) -> bool:
-        """Tells whether a queue has nothing new, and nobody is back who has not consumed it."""
+        """Return whether a consumed queue has not grown and no absent group has returned."""
         known = self._consumed.get(queue)
         has_left = self._context.clients.has_left
         return (
@@ -187,7 +193,7 @@ class TopicChanges:
         )
 
     def _is_consumed(self, topic: TopicConfig, queue_id: int, groups: Collection[str]) -> bool:
-        """Tells whether every group, and at least one, is at the end of a queue."""
+        """Return whether a queue is empty, or `groups` is non-empty and all are at its end."""
         store = self._context.store
         low, high = store.queue_bounds(topic.topic_id, queue_id)
         positions = (store.consumer_offset(group, topic.name, queue_id) for group in groups)
@@ -202,7 +208,7 @@ class TopicChanges:
 
 
 def _with_goal(wanted: TopicConfig, existing: TopicConfig) -> TopicConfig:
-    """Returns the settings of a topic that keeps its queues for now, and goes on losing them."""
+    """Return the wanted configuration, but with removed queues draining and still readable."""
     readable, goal = existing.read_queue_count, 0
     if wanted.read_queue_count < readable:
         goal = wanted.read_queue_count

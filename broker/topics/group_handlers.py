@@ -1,4 +1,4 @@
-"""Consumer groups: 200, 201, 207 and 352."""
+"""Handlers that create, change, delete and describe consumer groups."""
 
 from __future__ import annotations
 
@@ -56,16 +56,16 @@ RETRY_MAX = 1_000_000
 
 
 class GroupProcessor:
-    """Creates, changes, deletes and describes consumer groups."""
+    """Handlers for the administration of consumer groups."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
     @answers(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=Place.LEADER, needs=[GROUP_IN_BODY])
     async def put(self, connection: Connection, command: Command) -> None:
-        """200: creates a group or changes one. Serving leader only; repeating it is harmless.
+        """Create or update a consumer group. Idempotent. Serving leader only.
 
-        Durability: committed on a majority and applied here when answered.
+        Durability: committed on a majority and applied here before the response.
         """
         group = decode_group_config(command.body)
         if language_of(command) != LANGUAGE:
@@ -76,7 +76,7 @@ class GroupProcessor:
 
     @answers(Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS, at=Place.LEADER, needs=[GROUPS_IN_BODY])
     async def put_many(self, connection: Connection, command: Command) -> None:
-        """225: the same for a list of groups; if one is refused for what it is, all are."""
+        """Create or update several consumer groups. If any is invalid, change none."""
         groups = decode_group_configs(command.body)
         await self._put([_checked(self._altered(group)) for group in groups])
         await self._context.raft.apply_barrier()
@@ -84,7 +84,7 @@ class GroupProcessor:
 
     @answers(Code.DELETE_SUBSCRIPTION_GROUP, at=Place.LEADER, needs=[on_group(DELETE, "groupName")])
     async def delete(self, connection: Connection, command: Command) -> None:
-        """207: deletes a group, and with `cleanOffset` its offsets. Success if there is none."""
+        """Delete a consumer group, if it exists. With `cleanOffset`, also delete its offsets."""
         header = command.header(DeleteGroupHeader)
         _check_deletable(header.group)
         await self._delete(header.group, with_offsets=header.clean_offset)
@@ -93,7 +93,7 @@ class GroupProcessor:
 
     @answers(Code.DELETE_SUBSCRIPTION_GROUP_LIST, at=Place.LEADER, needs=[DELETED_GROUPS_IN_BODY])
     async def delete_many(self, connection: Connection, command: Command) -> None:
-        """5003: the same for a list of groups; if one is refused for what it is, all are."""
+        """Delete several consumer groups. If any name is invalid, delete none."""
         groups, with_offsets = decode_deleted_groups(command.body)
         for name in groups:
             _check_deletable(name)
@@ -116,7 +116,7 @@ class GroupProcessor:
         needs=[on_group(SEE, "group")],
     )
     def config(self, connection: Connection, command: Command) -> None:
-        """352: one group's configuration."""
+        """Respond with one consumer group's configuration."""
         name = command.header(GetGroupConfigHeader).group
         group = self._context.store.group(name)
         if group is None:
@@ -131,10 +131,10 @@ class GroupProcessor:
         ],
     )
     def all_configs(self, connection: Connection, command: Command) -> None:
-        """201: all groups.
+        """Respond with the configurations of all consumer groups that the user may see.
 
         Raises:
-            PermissionDeniedError: The user may see none.
+            PermissionDeniedError: The user may not see any consumer group.
         """
         known = self._context.store.groups
         shown = self._context.visible(command, known, lambda name: Need(Kind.GROUP, name, SEE))
@@ -143,10 +143,10 @@ class GroupProcessor:
         body = encode_group_table(GroupTable(groups=groups, data_version=version))
         connection.reply(command, 0, {"totalGroupNum": str(len(groups))}, body=body)
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------
 
     def _altered(self, group: GroupConfig) -> GroupConfig:
-        """Returns a group whose attributes say what is to change, as RocketMQ's tools mean them."""
+        """Apply a request's attributes as changes to the stored ones, as RocketMQ does."""
         known = self._context.store.group(group.name)
         attributes = alter({} if known is None else known.attributes, group.attributes)
         return msgspec.structs.replace(group, attributes=attributes)
@@ -175,14 +175,21 @@ def _check_deletable(name: str) -> None:
 
 
 def _checked(group: GroupConfig) -> GroupConfig:
-    """Returns a group's settings if they make sense."""
+    """Validate a consumer group's configuration and return it."""
     validate_group(group.name)
     if not 0 <= group.retry_queue_count <= RETRY_QUEUES_MAX:
-        raise InvalidParameterError(f"retryQueueNums must lie in 0..{RETRY_QUEUES_MAX}")
+        raise InvalidParameterError(
+            f"invalid retryQueueNums {group.retry_queue_count}: expected 0 to {RETRY_QUEUES_MAX}"
+        )
     if not -1 <= group.retry_max <= RETRY_MAX:
-        raise InvalidParameterError(f"retryMaxTimes must lie in -1..{RETRY_MAX}")
+        raise InvalidParameterError(
+            f"invalid retryMaxTimes {group.retry_max}: expected -1 to {RETRY_MAX}"
+        )
     if not 0 < group.consume_timeout_minutes <= RETRY_MAX:
-        raise InvalidParameterError(f"consumeTimeoutMinute must lie in 1..{RETRY_MAX}")
+        raise InvalidParameterError(
+            f"invalid consumeTimeoutMinute {group.consume_timeout_minutes}: expected 1 to "
+            f"{RETRY_MAX}"
+        )
     parse_quotas(group.attributes)
     check_factor(group.attributes)
     if group.attributes.get(GUARD, WARN) not in (WARN, REFUSE):

@@ -1,9 +1,9 @@
-"""Where groups that know a topic begin in queues that it gets.
+"""Initial offsets for a topic's existing consumer groups when the topic gains queues.
 
-A group without an offset in a queue begins where its members choose, which may be the end. That is
-meant for groups that are new to the topic. For one that consumed it before the queue came, the
-leader stores the queue's beginning as its offset together with the queue, and so every client is
-told the right place, whatever it would have chosen.
+A group without an offset in a queue starts where its members choose, which may be the end. That
+suits a group that is new to the topic, but an existing group would miss messages. So the leader
+commits each new queue's first offset for existing groups together with the queue, which overrides
+the client's choice.
 """
 
 from __future__ import annotations
@@ -18,11 +18,9 @@ from store.state.write_batch import ConsumerOffset
 
 
 def new_queues(store: StateStore, wanted: TopicConfig) -> dict[int, int]:
-    """Returns the queues that a topic gets to be read, or that hold nothing yet, by their start.
+    """Return the first offset of each queue that becomes readable or is still empty.
 
-    Args:
-        store: The state before.
-        wanted: The topic as it is to be.
+    `store` is the state before the change, and `wanted` is the topic's new configuration.
     """
     topic = store.topic(wanted.name)
     starts = dict(enumerate(lives_of(store.rows, wanted.name).starts))
@@ -35,7 +33,7 @@ def new_queues(store: StateStore, wanted: TopicConfig) -> dict[int, int]:
 
 
 def groups_with_offsets(store: StateStore, topic: str) -> set[str]:
-    """Returns the groups that have offsets in a topic."""
+    """Return the consumer groups that have committed offsets in a topic."""
     return {
         group
         for group in store.groups_with_offsets()
@@ -46,9 +44,10 @@ def groups_with_offsets(store: StateStore, topic: str) -> set[str]:
 def encode_beginnings(
     store: StateStore, topic: str, queues: dict[int, int], groups: Iterable[str]
 ) -> list[bytes]:
-    """Returns the commands that let groups begin in queues, where they have no offset yet.
+    """Return the commands that commit initial offsets where a group has no offset yet.
 
-    To be proposed right behind the one that brings the queues. Made again, they change nothing.
+    Propose them directly after the command that adds the queues. Offsets that already exist are
+    left out, so repeating the change has no effect.
     """
     offsets = [
         ConsumerOffset(group, topic, queue_id, start)

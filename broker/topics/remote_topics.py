@@ -1,4 +1,4 @@
-"""What the other broker groups of the cluster know of a topic."""
+"""Queries to nameservers and other broker groups about a topic."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ANSWER_S: Final = 1.0
 async def topic_route(
     client: RemotingClient, nameservers: Sequence[str], topic: str
 ) -> TopicRouteData | None:
-    """Returns where a topic is, None if it is nowhere or nobody says."""
+    """Return a topic's route, or None if it does not exist or no nameserver responds."""
     ext = to_ext(GetRouteHeader(topic=topic, accept_standard_json_only=True))
     for address in nameservers:
         try:
@@ -48,9 +48,10 @@ async def topic_route(
 async def consumers_elsewhere(
     client: RemotingClient, nameservers: Sequence[str], topic: str, *, here: str
 ) -> set[str]:
-    """Returns the groups that consume a topic in other broker groups than `here`.
+    """Return the consumer groups of a topic in all broker groups except `here`.
 
-    One that does not answer is left out: a topic can be created while part of the cluster is down.
+    Broker groups that do not respond are skipped, so that a topic can be created while part of the
+    cluster is down.
     """
     route = await topic_route(client, nameservers, topic)
     brokers = [] if route is None else route.broker_datas
@@ -64,7 +65,10 @@ async def consumers_elsewhere(
             return decode_group_list(answer.body) if answer.code == ResponseCode.SUCCESS else []
         except DLedgerError as error:
             logger.warning(
-                "cannot tell who consumes a topic in another group: topic=%s broker=%s reason=%s",
+                (
+                    "cannot query a topic's consumers in another broker group: topic=%s "
+                    "broker=%s reason=%s"
+                ),
                 topic,
                 broker.broker_name,
                 error,

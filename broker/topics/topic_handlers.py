@@ -1,4 +1,4 @@
-"""Topics: 17, 21, 202, 215, 300, 305 and 351."""
+"""Handlers that create, change, delete and describe topics."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ _FILTER_TYPES = ("SINGLE_TAG", "MULTI_TAG")
 
 
 class TopicProcessor:
-    """Creates, changes, deletes and describes topics."""
+    """Handlers for the administration of topics."""
 
     def __init__(
         self, context: BrokerContext, reader: MessageReader, changes: TopicChanges
@@ -79,9 +79,9 @@ class TopicProcessor:
 
     @answers(Code.UPDATE_AND_CREATE_TOPIC, at=Place.LEADER, needs=[on_topic(MAKE)])
     async def create(self, connection: Connection, command: Command) -> None:
-        """17: creates a topic or changes one. Serving leader only; repeating it is harmless.
+        """Create or update a topic. Idempotent. Serving leader only.
 
-        Durability: committed on a majority and applied here when answered.
+        Durability: committed on a majority and applied here before the response.
         """
         await self._put([self._checked(command.header(CreateTopicHeader))])
         await self._context.raft.apply_barrier()
@@ -89,10 +89,11 @@ class TopicProcessor:
 
     @answers(Code.UPDATE_AND_CREATE_STATIC_TOPIC, at=Place.LEADER, needs=[on_topic(MAKE)])
     async def create_static(self, connection: Connection, command: Command) -> None:
-        """513: the same for a static topic.
+        """Create or update a static topic as an ordinary topic.
 
-        The body, which numbers its queues across brokers, is not read: clients of this cluster
-        know queues by broker and number. Brokers that are to have none are asked, too.
+        The body, which maps logical queues to brokers, is ignored: clients of this cluster address
+        queues by broker name and queue ID. Tools also send this request to brokers that get no
+        queues, in which case it does nothing.
         """
         header = command.header(CreateTopicHeader)
         if header.read_queue_count or header.write_queue_count:
@@ -102,14 +103,14 @@ class TopicProcessor:
 
     @answers(Code.UPDATE_AND_CREATE_TOPICS, at=Place.LEADER, needs=[TOPICS_IN_BODY])
     async def create_many(self, connection: Connection, command: Command) -> None:
-        """18: the same for a list of topics; if one is refused for what it is, all are."""
+        """Create or update several topics. If any is invalid, change none."""
         await self._put([self._checked(_asked(c)) for c in decode_topic_configs(command.body)])
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
     @answers(Code.DELETE_TOPIC_IN_BROKER, at=Place.LEADER, needs=[on_topic(DELETE)])
     async def delete(self, connection: Connection, command: Command) -> None:
-        """215: deletes a topic with its messages and offsets. Success if there is none."""
+        """Delete a topic with its messages and offsets. Succeed if it does not exist."""
         name = command.header(DeleteTopicHeader).topic
         self._check_deletable(name)
         await self._delete(name)
@@ -118,7 +119,7 @@ class TopicProcessor:
 
     @answers(Code.DELETE_TOPIC_IN_BROKER_LIST, at=Place.LEADER, needs=[DELETED_TOPICS_IN_BODY])
     async def delete_many(self, connection: Connection, command: Command) -> None:
-        """5002: the same for a list of topics; if one is refused for what it is, all are."""
+        """Delete several topics. If any name is invalid, delete none."""
         topics = decode_deleted_topics(command.body)
         for name in topics:
             self._check_deletable(name)
@@ -135,7 +136,7 @@ class TopicProcessor:
     async def _delete(self, name: str) -> None:
         self._context.gate.check()
         if self._context.store.topic(name) is None:
-            # A leader that was replaced would not know of it.
+            # A deposed leader might not know that the topic exists.
             await self._context.raft.read_barrier()
         if self._context.store.topic(name) is not None:
             await self._context.raft.submit(commands.encode_delete_topic(name))
@@ -143,12 +144,13 @@ class TopicProcessor:
 
     @answers(Code.GET_TOPIC_CONFIG, at=Place.HERE_THEN_LEADER, needs=[on_topic(USE)])
     async def config(self, connection: Connection, command: Command) -> None:
-        """351: one topic's configuration.
+        """Respond with one topic's configuration.
+
+        A client that sets EXT_NO_FORWARD treats the response as authoritative, so leadership is
+        confirmed first.
 
         Raises:
-            NotLeaderError: The client does not want to be forwarded: it takes us for the leader,
-                and our word for the last. This replica does not serve; one that was replaced
-                without having heard of it finds out first.
+            NotLeaderError: EXT_NO_FORWARD is set and this replica is not the serving leader.
         """
         if command.ext.get(EXT_NO_FORWARD):
             await self._context.raft.read_barrier()
@@ -165,10 +167,10 @@ class TopicProcessor:
         ],
     )
     def all_configs(self, connection: Connection, command: Command) -> None:
-        """21: all topics.
+        """Respond with the configurations of all topics that the user may see.
 
         Raises:
-            PermissionDeniedError: The user may see none.
+            PermissionDeniedError: The user may not see any topic.
         """
         known = self._context.store.topics
         shown = self._context.visible(command, known, lambda name: of_topic(name, USE))
@@ -179,7 +181,7 @@ class TopicProcessor:
 
     @answers(Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, at=Place.HERE, needs=[ANYBODY])
     def system_topics(self, connection: Connection, command: Command) -> None:
-        """305: the names that belong to the broker."""
+        """Respond with the names of the system topics."""
         config = self._context.config
         listed = names.system_topic_names(
             cluster_name=config.cluster_name, broker_name=config.broker_name
@@ -188,7 +190,7 @@ class TopicProcessor:
 
     @answers(Code.GET_TOPIC_STATS_INFO, at=Place.LEADER, needs=[on_topic(USE)])
     def stats(self, connection: Connection, command: Command) -> None:
-        """202: bounds and newest store time of every queue of a topic."""
+        """Respond with the offset range and latest store time of each queue of a topic."""
         topic = self._topic(command.header(GetTopicStatsHeader).topic)
         offsets: dict[MessageQueue, TopicOffset] = {}
         for queue_id in range(max(topic.write_queue_count, topic.read_queue_count)):
@@ -210,14 +212,14 @@ class TopicProcessor:
         needs=[on_topic(USE), checks("lists the groups that the user may see")],
     )
     def consumers(self, connection: Connection, command: Command) -> None:
-        """300: the groups that subscribe to a topic or have offsets in it."""
+        """Respond with the consumer groups that subscribe to a topic or have offsets in it."""
         header = command.header(QueryTopicConsumersHeader)
         groups = self._consumers(header.topic, sharing_only=header.sharing_only)
         may = self._context.may
         shown = [name for name in sorted(groups) if may(command, Need(Kind.GROUP, name, SEE))]
         connection.reply(command, body=encode_group_list(shown))
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------
 
     async def _put(self, configs: list[TopicConfig]) -> None:
         wanted = {config.name: config for config in configs}
@@ -260,10 +262,10 @@ class TopicProcessor:
             ("writeQueueNums", header.write_queue_count),
         ):
             if not 0 < count <= limit:
-                raise InvalidParameterError(f"{field}[{count}] must lie in 1..{limit}")
+                raise InvalidParameterError(f"invalid {field}[{count}]: expected 1 to {limit}")
         if not 0 <= header.permission <= PERMISSION_MAX:
             raise InvalidParameterError(
-                f"perm[{header.permission}] must lie in 0..{PERMISSION_MAX}"
+                f"invalid perm[{header.permission}]: expected 0 to {PERMISSION_MAX}"
             )
         if header.filter_type not in _FILTER_TYPES:
             raise InvalidParameterError(f"topicFilterType[{header.filter_type}] is unknown")
@@ -285,6 +287,6 @@ class TopicProcessor:
 
 
 def _asked(config: TopicConfig) -> CreateTopicHeader:
-    """Returns what an element of a list asks for, as a request of its own does."""
+    """Convert one item of a bulk request to the header of an equivalent single request."""
     changes = (f"{name}={value}" if value else name for name, value in config.attributes.items())
     return topic_header(config, ",".join(changes))

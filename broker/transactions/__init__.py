@@ -1,1 +1,1 @@
-"""Half messages: opened, ended, asked about."""
+"""Transactional messages: storing half messages, commit and rollback, and check-backs."""

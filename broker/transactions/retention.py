@@ -1,7 +1,7 @@
-"""Half messages whose transactions are open when the log is about to drop them.
+"""Preservation of open half messages before retention deletes their log segments.
 
-They go into the state, where the end of the transaction finds them. Whoever holds up retention
-instead would let one producer that died fill the disks of all replicas.
+The messages are copied into the replicated state, where a later commit or rollback finds them.
+Blocking retention instead would let one dead producer fill the disks of all replicas.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ _COMMAND_BYTES = 1 << 20
 
 
 async def keep_open_halves(context: BrokerContext, physical_offset: int) -> None:
-    """Has every replica keep the half messages before a place in the log. Serving leader only.
+    """Copy the open half messages below a physical offset into the state. Leader only.
 
     Raises:
-        DLedgerError: Not all of them are kept; the log must stay as it is.
+        DLedgerError: Not all were copied, so the segments must not be deleted.
     """
     store = context.store
     if store.level < Level.SECOND_RELEASE:
@@ -45,4 +45,4 @@ def _read(context: BrokerContext, half: HalfRow) -> bytes | None:
     try:
         return bytes(context.log.read(half.physical_offset, half.size_bytes))
     except OffsetOutOfRangeError:
-        return None  # dropped by an earlier version
+        return None  # deleted by an earlier dledger version

@@ -1,10 +1,8 @@
-"""The leader's side of transactions: opening, ending, and asking producers that fell silent.
+"""The leader's side of transactions: opening, END_TRANSACTION and check-backs.
 
-What is decided here is decided from applied state plus what this leader has under way, which is
-kept apart: a leader serves only after it has applied everything earlier leaders can have
-committed, so nothing can end a transaction behind its back.
-
-END_TRANSACTION (37). Serving leader only.
+Decisions use the applied state plus this leader's in-flight proposals, which are tracked
+separately. A leader serves only after it has applied everything that earlier leaders could have
+committed, so no transaction can end without its knowledge.
 """
 
 from __future__ import annotations
@@ -58,39 +56,40 @@ _POLL_MAX_S = 1.0
 
 
 class TransactionStateError(RequestError):
-    """The transaction cannot be ended like this."""
+    """The transaction is unknown, or its state does not allow the commit or rollback."""
 
     response_code = ResponseCode.SYSTEM_ERROR
 
 
 class ImmunityOverError(RequestError):
-    """The transaction is ended later than its message allows without being asked."""
+    """The check immunity time has passed, so only a check-back can end the transaction."""
 
     response_code = ResponseCode.ILLEGAL_OPERATION
 
 
 class Producers(Protocol):
-    """Who can be asked."""
+    """The channel for sending check-backs to producers."""
 
     async def ask_any(
         self, group: str, code: RequestCode, ext: dict[str, object], body: bytes, opener: str
     ) -> bool:
-        """Sends a one-way request to some live producer of a group; `False` if there is none.
+        """Send a one-way request to a live producer of a group. Return False if there is none.
 
-        Only to one that may end what the user `opener` has opened in the topic that `ext` names.
+        Only a producer that may end the transaction qualifies. `opener` is the user that opened it,
+        and `ext` names its topic.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """What a client says about a transaction.
+    """A producer's request to commit or roll back a transaction.
 
     Attributes:
-        half_offset, physical_offset: The half message's places.
-        group: Its producer group.
-        is_commit: Commit, or roll back.
-        is_answer: To a question of ours.
+        half_offset, physical_offset: The queue and physical offsets of the half message.
+        group: The producer group.
+        is_commit: True to commit, False to roll back.
+        is_check_back: The request responds to a check-back.
     """
 
     half_offset: int
@@ -101,7 +100,7 @@ class End:
 
 
 class TransactionService:
-    """Opens, ends and checks transactions. Satisfies `RaftListener`. Loop only."""
+    """Transaction coordinator. Implements `RaftListener`. Call on the event loop."""
 
     def __init__(
         self,
@@ -118,8 +117,8 @@ class TransactionService:
         self._producers = producers
         self._store_host = store_host
         self._config = context.config.transactions
-        # Half offsets whose end this leader has proposed. Invariant: while an offset is in it,
-        # no second end of it is proposed.
+        # Half offsets whose commit or rollback is in flight. Invariant: while an offset is
+        # in this table, no second end is proposed for it.
         self._ending: dict[int, asyncio.Event] = {}
 
     # --- opening ------------------------------------------------------------------------------
@@ -137,20 +136,20 @@ class TransactionService:
         opener: str = "",
         once: bool = False,
     ) -> None:
-        """Stores a half message, which opens its transaction.
+        """Open a transaction by storing its half message.
 
         Args:
-            header: Of the send.
-            body: Of the message.
-            topic, queue_id: Where the message will go when it is committed.
-            producer_group: Of the send, if the message names none.
-            born_host: Packed address of the sender.
-            opener: The sender's user, if users are asked for.
-            callback: As an append's, with the unique key; the offsets are the half message's.
-            once: Whether the message keeps its unique key when it is sent again.
+            header: The send header.
+            body: The message body.
+            topic, queue_id: The destination of the message after a commit.
+            producer_group: Used if the message does not name a producer group.
+            born_host: The packed address of the sender.
+            opener: The sender's user name, if authentication is enabled.
+            callback: Receives the half message's offsets, the error and the unique key.
+            once: The unique key is the same in every retry, so it can be used to deduplicate.
 
         Raises:
-            DLedgerError: Refused; nothing was stored.
+            DLedgerError: The send was rejected and nothing was stored.
         """
         properties, group, immunity_s = half_messages.half_properties(
             header.properties,
@@ -159,14 +158,14 @@ class TransactionService:
             producer_group=producer_group,
             opener=opener,
         )
-        validate_group(group)  # it may be the message's own
+        validate_group(group)  # it may come from the message's properties
         header.properties = properties
         header.sys_flag &= ~half_messages.TRANSACTION_BITS
         intake = self._intake.encode(
             header, body, topic=HALF_TOPIC, queue_id=0, born_host=born_host, is_batch=False
         )
         unique_key = intake.unique_key
-        # Nobody is to find it by its keys, but its producer when it comes again.
+        # Hide the message from key queries. Index it only to deduplicate retries.
         message = self._intake.hidden(intake.single, HALF_MARK + unique_key if once else "")
         immunity_ms = int((self._config.immunity_s if immunity_s is None else immunity_s) * 1000)
         rider = transaction_table.open_rider(group, immunity_ms)
@@ -195,16 +194,17 @@ class TransactionService:
     # --- ending -------------------------------------------------------------------------------
 
     async def end(self, end: End) -> None:
-        """Ends a transaction as its producer says. Repeating it has no further effect.
+        """Commit or roll back a transaction. Idempotent.
 
         Raises:
-            TransactionStateError: There is no such transaction, it belongs to another group, or
-                it ended the other way.
-            ImmunityOverError: Too late without being asked, and its message wants that refused.
-            TopicNotFoundError: The topic is gone; the transaction stays open.
+            TransactionStateError: The transaction is unknown, belongs to another producer
+                group, or has ended with a different outcome.
+            ImmunityOverError: The message's check immunity time has passed.
+            TopicNotFoundError: The topic was deleted. The transaction stays open.
             LeadershipLostError, CommitTimeoutError: The outcome is unknown.
 
-        Durability: on return the end, and with it the message, is committed and applied here.
+        Durability: the outcome, with the message if committed, is replicated and applied here on
+        return.
         """
         wanted = Outcome.COMMITTED if end.is_commit else Outcome.ROLLED_BACK
         while True:
@@ -236,7 +236,7 @@ class TransactionService:
             await self._end_without(end.half_offset, Outcome.ROLLED_BACK)
 
     def half_at(self, half_offset: int, physical_offset: int) -> ReceivedMessage | None:
-        """Returns the half message of an open transaction; None if there is none at that place."""
+        """Return the half message of the open transaction at these offsets, or None."""
         half = transaction_table.open_half(self._context.store.rows, half_offset)
         if half is None or half.physical_offset != physical_offset:
             return None
@@ -254,12 +254,14 @@ class TransactionService:
         text = message.properties.get(Property.CHECK_IMMUNITY_SECONDS)
         if text is None or float(text) < 0:
             return
-        # By both wall clocks, as RocketMQ does. Where they are wrong, its producer is asked.
+        # Compare two wall clocks, as RocketMQ does. After a false rejection due to clock
+        # skew, a check-back ends the transaction.
         age_ms = self._context.clock.wall_ms() - message.born_timestamp_ms
         if age_ms > float(text) * 1000:
             raise ImmunityOverError(
-                f"{age_ms} ms after it was born, a transaction with "
-                f"{Property.CHECK_IMMUNITY_SECONDS}={text} ends by an answer only"
+                f"the transaction began {age_ms} ms ago, beyond "
+                f"{Property.CHECK_IMMUNITY_SECONDS}={text}: only a check-back can end "
+                "it"
             )
 
     async def _commit(self, half_offset: int, half: ReceivedMessage) -> None:
@@ -296,15 +298,15 @@ class TransactionService:
     async def _under_way(
         self, half_offset: int, propose: Callable[[AppendCallback], object]
     ) -> None:
-        """Proposes the end of a transaction and waits for it."""
+        """Propose the end of a transaction and wait for the outcome."""
         invariant(half_offset not in self._ending, "a transaction ends twice", half=half_offset)
         event = self._ending[half_offset] = asyncio.Event()
         decided: asyncio.Future[DLedgerError | None]
         decided = asyncio.get_running_loop().create_future()
 
         def done(_first: int, _offsets: list[int], error: DLedgerError | None) -> None:
-            # After an error of unknown outcome the entry may be in the log still: no second end
-            # may follow it in this term. A new term begins with an empty table.
+            # After an indeterminate error the entry may still be in the log, so no second
+            # end may be proposed in this term. `on_serving` clears the table.
             if (error is None or error.definite) and self._ending.get(half_offset) is event:
                 del self._ending[half_offset]
             event.set()
@@ -327,14 +329,14 @@ class TransactionService:
         except OffsetOutOfRangeError:
             kept = transaction_table.kept_message(self._context.store.rows, half_offset)
             if kept is None:
-                return None  # dropped by an earlier version
+                return None  # deleted by an earlier dledger version
             stored = memoryview(kept)
         return half_messages.decode_half(stored)
 
     # --- checking -----------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Asks producers about due transactions until cancelled. Does nothing on followers."""
+        """Send check-backs for due transactions while serving as leader, until cancelled."""
         shortest = min(self._config.immunity_s, self._config.check_interval_s)
         pause_s = max(0.02, min(_POLL_MAX_S, shortest / 4))
         while True:
@@ -356,14 +358,14 @@ class TransactionService:
         if not due:
             return 0
         context.gate.check()
-        # A leader that was cut off would ask about transactions that have ended elsewhere.
+        # A partitioned leader would check transactions that a newer leader has ended.
         await context.raft.read_barrier()
         later: list[tuple[int, bool]] = []
         over: list[int] = []
         for half_offset, _ in due:
             half = transaction_table.open_half(context.store.rows, half_offset)
             if half is None:
-                continue  # it has ended meanwhile
+                continue  # it ended during an await
             age_ms = now_ms - half.stored_ms
             if half_offset in self._ending:
                 later.append((half_offset, False))
@@ -378,13 +380,13 @@ class TransactionService:
         return len(due)
 
     async def _ask(self, half_offset: int, half: HalfRow) -> bool:
-        """Asks a producer how a transaction ended; returns whether that counts as a check."""
+        """Send a check-back. Return whether the attempt counts towards `check_max`."""
         try:
             return await self._send_question(half_offset, half)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            # One that cannot be asked about must not hold up those behind it.
+            # Count the failure, so that this transaction does not block later ones.
             logger.warning("transaction not checked: half=%d error=%s", half_offset, error)
             return True
 
@@ -411,15 +413,15 @@ class TransactionService:
         return await self._producers.ask_any(half.group, code, ext, body, opener)
 
     async def _give_up(self, half_offset: int) -> bool:
-        """Takes a half message that nobody answers for out of the way, where people can find it.
+        """Move an unresolved half message to `GIVEN_UP_TOPIC`, where operators can find it.
 
         Returns:
-            Whether it is; one that cannot be must not hold up those behind it.
+            False if that failed. The caller then postpones it, so that it does not block others.
         """
         try:
             topic = await self._given_up_topic()
             half = transaction_table.open_half(self._context.store.rows, half_offset)
-            # Its producer may have ended it since it was looked at, or be about to.
+            # The producer may have ended the transaction, or begun to, during the await.
             if half is not None and half_offset not in self._ending:
                 await self._store_given_up(half_offset, half, topic)
         except FATAL_ERRORS:
@@ -468,18 +470,18 @@ class TransactionService:
     # --- RaftListener -------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Begins a term: everything that earlier ones proposed has been applied, or never will."""
+        """Clear the in-flight table: proposals of earlier terms are applied or discarded."""
         self._ending.clear()
 
     def on_stopped_serving(self) -> None:
-        """Does nothing: proposals under way are answered by themselves."""
+        """Do nothing. In-flight proposals complete through their own callbacks."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
 
 def half_topic_config() -> TopicConfig:
-    """Returns the topic of half messages: without permissions, so that nobody can read it."""
+    """Return the half message topic, which clients can neither read nor write."""
     return _topic_config(HALF_TOPIC, 0)
 
 
@@ -492,7 +494,7 @@ _ROLLBACK = int(MessageFlag.TRANSACTION_ROLLBACK)
 
 
 class TransactionProcessor:
-    """Takes what producers say about their transactions."""
+    """Handler for END_TRANSACTION. Runs on the serving leader only."""
 
     def __init__(self, context: BrokerContext, service: TransactionService) -> None:
         self._context = context
@@ -504,13 +506,16 @@ class TransactionProcessor:
         needs=[checks("Pub on the transaction's own topic; if another user began it, also Sub")],
     )
     async def end(self, connection: Connection, command: Command) -> None:
-        """37: commits a transaction or rolls it back; "not known" changes nothing.
+        """Commit or roll back a transaction. The state "unknown" changes nothing.
 
-        Durability: when answered with success, committed and applied here.
+        Durability: committed and applied here before a successful response.
         """
         header = command.header(EndTransactionHeader)
         if header.commit_or_rollback not in (0, _COMMIT, _ROLLBACK):
-            raise InvalidParameterError(f"commitOrRollback {header.commit_or_rollback}")
+            raise InvalidParameterError(
+                f"invalid commitOrRollback {header.commit_or_rollback}: expected 0 "
+                f"(unknown), {_COMMIT} (commit) or {_ROLLBACK} (roll back)"
+            )
         if header.commit_or_rollback:
             self._context.gate.check()
             self._check_sender(command, header)
@@ -526,7 +531,7 @@ class TransactionProcessor:
         connection.reply(command)
 
     def _check_sender(self, command: Command, header: EndTransactionHeader) -> None:
-        """Returns if whoever ends a transaction may; he does not have to name the topic."""
+        """Authorize the request against the half message's topic, which the header may omit."""
         topic, opener = header.topic, ""
         half = self._service.half_at(header.queue_offset, header.physical_offset)
         if half is not None:
