@@ -1,1 +1,1 @@
-"""Small changes to the real code, each of which the tests or the simulation must notice."""
+"""Mutation testing: small code changes that the tests or the simulation must detect."""

@@ -1,9 +1,9 @@
-"""Tries mutants of the code on which messages depend, and says which of them nobody notices.
+"""Mutation testing of the code that stores and delivers messages.
 
-    python -m jepsen_tests.mutants [--count 300] [--seed 1] [--again] [--only TEXT] [PLACE...]
+    python -m jepsen_tests.mutants [--count 300] [--seed 1] [--again] [--only TEXT] [PATH...]
 
-What is known stays in build/mutants: a second run goes on where the first one ended.
-Exit code 1 if one has survived. A survivor is either no change at all, in effect, or a gap.
+Results are cached in build/mutants, so a second run resumes the first. The exit code is 1 if a
+mutant survives. A survivor is either equivalent to the original code or a gap in the tests.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ PLACES: Final = (
     "broker/delays",
     "broker/messages",
 )
-_INTERNAL_ERROR: Final = 3  # pytest's status
+_INTERNAL_ERROR: Final = 3  # pytest exit code
 _HARDER: Final = 5
-_SEEDS_KNOWN: Final = 20  # of each layer, of which a mutant gets those that reach its line
+_SEEDS_KNOWN: Final = 20  # per layer; a mutant runs only the seeds that cover its line
 TESTS: Final = tuple(
     f"tests/{kind}/{part}/test_*.py"
     for kind in ("unit", "property")
     for part in ("store", "raft", "broker")
 )
-# Tests over real sockets, for what only they reach.
+# Integration tests, for code that is reached only over real sockets.
 SLOWER: Final = tuple(
     f"tests/integration/{name}.py"
     for name in (
@@ -62,9 +62,9 @@ SLOWER: Final = tuple(
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the command; returns the exit code."""
+    """Run the command and return the exit code."""
     options = _options(arguments)
-    if os.environ.get("PYTHONHASHSEED") != "0":  # so that a seed is the same run every time
+    if os.environ.get("PYTHONHASHSEED") != "0":  # makes each seed reproducible
         os.environ["PYTHONHASHSEED"] = "0"
         command = [sys.executable, "-m", "jepsen_tests.mutants", *sys.argv[1:]]
         os.execv(sys.executable, command)  # noqa: S606
@@ -80,19 +80,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m jepsen_tests.mutants", description=__doc__)
     parser.add_argument("places", nargs="*", default=PLACES, metavar="PLACE")
-    parser.add_argument("--count", type=int, default=300, help="how many, drawn by chance")
-    parser.add_argument("--seed", type=int, default=1, help="of that chance")
-    parser.add_argument("--seeds", type=int, default=3, help="of the simulation, for each")
-    parser.add_argument("--seconds", type=float, default=3.0, help="of tests, for each")
+    parser.add_argument("--count", type=int, default=300, help="number of mutants to sample")
+    parser.add_argument("--seed", type=int, default=1, help="seed for sampling mutants")
+    parser.add_argument("--seeds", type=int, default=3, help="simulation seeds per mutant")
+    parser.add_argument(
+        "--seconds", type=float, default=3.0, help=("CPU seconds of tests per mutant")
+    )
     parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--only", default="", help="mutants whose line holds this text")
-    parser.add_argument("--again", action="store_true", help="try survivors harder")
-    parser.add_argument("--out", type=Path, default=Path("build/mutants"), help="what is known")
+    parser.add_argument(
+        "--only", default="", help=("only mutants whose description contains this text")
+    )
+    parser.add_argument("--again", action="store_true", help="retry survivors with higher limits")
+    parser.add_argument("--out", type=Path, default=Path("build/mutants"), help="cache directory")
     return parser.parse_args(arguments)
 
 
 def _try_all(checks: Checks, options: argparse.Namespace) -> list[str]:
-    """Tries what is not known yet; returns the survivors."""
+    """Test the mutants that have no cached verdict and return all survivors."""
     from jepsen_tests.mutants.checks import sources
     from jepsen_tests.mutants.coverage import reaches
     from jepsen_tests.mutants.results import EQUIVALENT, Results, equal_ones, survivors, table
@@ -108,7 +112,7 @@ def _try_all(checks: Checks, options: argparse.Namespace) -> list[str]:
             del known[name]
     known.update(dict.fromkeys(equal_ones(), EQUIVALENT))
     wanted = [mutant for mutant in mutants if mutant.name not in known]
-    say(f"{len(mutants)} mutants, of which {len(wanted)} are to be tried")
+    say(f"{len(mutants)} mutants, {len(wanted)} to test")
     if wanted:
         file = options.out / "reach.jsonl"
         reaching = reaches(checks, sources(PLACES), _SEEDS_KNOWN, file, say)
@@ -126,7 +130,7 @@ def _try_all(checks: Checks, options: argparse.Namespace) -> list[str]:
 
 
 def _drawn(options: argparse.Namespace) -> list[Mutant]:
-    """Returns so many mutants by chance, nearly the same ones after a small change of the code."""
+    """Sample mutants by hash, so that the sample is stable across small code changes."""
     from jepsen_tests.mutants.checks import sources
     from jepsen_tests.mutants.mutations import mutants_of
 
@@ -141,7 +145,7 @@ def _drawn(options: argparse.Namespace) -> list[Mutant]:
 
 
 def say(line: str) -> None:
-    """Prints a line at once."""
+    """Print a line and flush."""
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
 

@@ -1,4 +1,4 @@
-"""What may notice a mutant: tests of pytest and seeds of the simulation, run in this process."""
+"""In-process runner for the checks that kill mutants: tests and simulation seeds."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _QUIET: Final = (
 
 
 class Checks:
-    """All tests that were collected, and any seed."""
+    """The collected pytest tests and the simulation seeds, addressed by name."""
 
     def __init__(self, items: Sequence[pytest.Item]) -> None:
         self._items = {item.nodeid: item for item in items}
@@ -35,7 +35,7 @@ class Checks:
             item.config.pluginmanager.register(self)
 
     def groups(self, seeds: int) -> dict[str, list[str]]:
-        """Returns the names of all checks by file of tests, or by layer of the simulation."""
+        """Return the check names, grouped by test file or simulation layer."""
         groups: dict[str, list[str]] = {}
         for name in self._items:
             groups.setdefault(name.partition("::")[0], []).append(name)
@@ -45,8 +45,8 @@ class Checks:
         return groups
 
     def run(self, names: Sequence[str]) -> Iterator[tuple[str, float, str]]:
-        """Runs some checks, and yields each with its processor time and what it found wrong."""
-        gc.freeze()  # all that was loaded stays; no need to look through it again and again
+        """Run checks and yield (name, CPU seconds, failure); failure is "" on success."""
+        gc.freeze()  # keeps the collector from rescanning everything loaded so far
         items = [self._items[name] for name in names if name in self._items]
         following = dict(itertools.pairwise(items))
         for name in names:
@@ -62,7 +62,7 @@ class Checks:
             yield name, time.process_time() - began_s, found
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Hears from pytest how a test went."""
+        """Record a failed test (pytest hook)."""
         if report.failed:
             self._failed.append(report.nodeid)
 
@@ -75,10 +75,10 @@ def _wrong_in_seed(name: str) -> str:
 
 
 def with_checks(files: Sequence[str], places: Sequence[str], then: Callable[[Checks], None]) -> int:
-    """Collects tests, loads all that the children will need, and goes on inside of pytest."""
+    """Collect tests, preload modules for the children, and call `then` inside pytest."""
     from hypothesis import Phase, settings
 
-    # Finds the same every time, and does not look for the smallest example.
+    # Use deterministic examples and skip shrinking.
     phases = (Phase.explicit, Phase.generate)
     settings.register_profile(
         "mutants", deadline=None, derandomize=True, database=None, phases=phases
@@ -98,7 +98,7 @@ def with_checks(files: Sequence[str], places: Sequence[str], then: Callable[[Che
 
 
 def sources(places: Sequence[str]) -> list[str]:
-    """Returns the modules of some folders, and those named themselves."""
+    """Expand directories and files into a list of module paths."""
     found: list[Any] = []
     for place in map(Path, places):
         found += sorted(place.rglob("*.py")) if place.is_dir() else [place]

@@ -1,4 +1,4 @@
-"""Which lines each check runs. What does not run a line cannot notice that it has changed."""
+"""Line coverage per check, used to select the checks that can kill a mutant."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from jepsen_tests.mutants.checks import Checks
 from jepsen_tests.mutants.instrumentation import Marks, marking
 from jepsen_tests.mutants.subprocesses import Tell, Work, work_through
 
-_FILE_S: Final = 20.0  # processor time for one file; what comes later in it is not used
-_QUIET_S: Final = 600.0  # of one check
+_FILE_S: Final = 20.0  # CPU budget per test file; later tests in the file are skipped
+_QUIET_S: Final = 600.0  # timeout per check
 
 
 class Reach(NamedTuple):
-    """What one check does on the code as it is.
+    """The coverage of one check on the unmodified code.
 
     Attributes:
-        name: Of the check.
-        seconds: Its processor time.
-        lines: Which it runs, by path.
+        name: Name of the check.
+        seconds: CPU time of the check.
+        lines: Executed line numbers by path.
     """
 
     name: str
@@ -33,9 +33,10 @@ class Reach(NamedTuple):
 def reaches(
     checks: Checks, paths: Sequence[str], seeds: int, file: Path, say: Callable[[str], None]
 ) -> list[Reach]:
-    """Returns what all checks that pass here reach, first those that reach little.
+    """Return the coverage of every passing check, narrowest first.
 
-    They see best what is wrong there. What the file knows is not looked for again.
+    Narrow checks are the most likely to kill a mutant in the lines they cover. Measurements are
+    cached in `file`.
     """
     groups = checks.groups(seeds)
     known = {name: told for name, told in _known(file) if name in groups}
@@ -49,7 +50,7 @@ def reaches(
             if last is None:
                 _keep(file, name, told)
             passing = sum(1 for _, _, _, found in told if not found)
-            say(f"looked at {number}/{len(works)} {name}: {passing} of {len(wanted[name])} pass")
+            say(f"measured {number}/{len(works)} {name}: {passing} of {len(wanted[name])} pass")
     found = [
         Reach(name, seconds, {path: frozenset(each) for path, each in lines.items()})
         for told in known.values()
@@ -73,7 +74,7 @@ def _looking(checks: Checks, names: Sequence[str], marks: Marks) -> Work:
 
 
 def _known(file: Path) -> Iterator[tuple[str, list[Any]]]:
-    """Yields what was found on files that are still the same."""
+    """Yield the cached measurements whose source files are unchanged."""
     if file.exists():
         for line in file.read_text().splitlines():
             name, told, of = json.loads(line)
@@ -90,5 +91,5 @@ def _keep(file: Path, name: str, told: Sequence[Any]) -> None:
 
 
 def digest(path: str) -> int:
-    """Returns a number that changes with a file."""
+    """Return the CRC32 of a file, or 0 if the file does not exist."""
     return zlib.crc32(Path(path).read_bytes()) if Path(path).exists() else 0

@@ -1,6 +1,6 @@
-"""Other code in the functions of this process, and marks in them that tell which lines ran.
+"""In-process code replacement and block-level coverage probes.
 
-Tracing makes this program five times slower; a mark at the beginning of each block costs little.
+Tracing slows the program down fivefold; a probe at the start of each block is cheap.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from pathlib import Path
 from typing import Final
 
 _MARKS: Final = "__marks__"
-_IS_FUNCTION: Final = 0x0002  # CO_NEWLOCALS: a function's, not a class's or a module's
+_IS_FUNCTION: Final = 0x0002  # CO_NEWLOCALS: set for functions, not for classes or modules
 _BLOCKS: Final = ("body", "orelse", "finalbody")
 
 
 class Marks:
-    """Which blocks have run, from one `take` to the next, in all threads."""
+    """The blocks that any thread has executed since the last `take`."""
 
     def __init__(self, blocks: Mapping[str, Mapping[int, int]]) -> None:
-        """Takes the first line of each line's block, by path."""
+        """Initialize from a mapping of path to line to the first line of its block."""
         self._blocks = blocks
         self.seen: set[tuple[str, int]] = set()
 
     def take(self) -> dict[str, list[int]]:
-        """Returns the lines of these blocks by path, and begins anew."""
+        """Return the executed lines by path and reset the record."""
         seen = self.seen.copy()
         self.seen.clear()
         return {
@@ -39,7 +39,7 @@ class Marks:
 
 @contextmanager
 def marking(paths: Sequence[str]) -> Iterator[Marks]:
-    """Puts marks into the functions of some files, as long as it lasts."""
+    """Instrument the functions of the given files for the duration of the context."""
     trees, blocks = {}, {}
     for path in paths:
         trees[path] = ast.parse(Path(path).read_text())
@@ -57,13 +57,13 @@ def marking(paths: Sequence[str]) -> Iterator[Marks]:
 def replace_code(
     trees: Mapping[str, ast.Module],
 ) -> list[tuple[types.FunctionType, types.CodeType]]:
-    """Gives the functions of some files other code, wherever they are used.
+    """Replace the code objects of all live functions defined in the given files.
 
     Returns:
-        Each function with the code that it had.
+        Each changed function with its previous code object.
 
     Raises:
-        ValueError, SyntaxError: That cannot be done.
+        ValueError, SyntaxError: A tree does not compile or its code does not fit.
     """
     codes = {}
     for path, tree in trees.items():
@@ -84,7 +84,7 @@ def replace_code(
 
 
 def _outermost(code: types.CodeType) -> Iterator[types.CodeType]:
-    """Yields the code of functions and methods, but not of functions in them."""
+    """Yield the code objects of functions and methods, excluding nested functions."""
     for each in code.co_consts:
         if isinstance(each, types.CodeType):
             if each.co_flags & _IS_FUNCTION:
@@ -94,9 +94,9 @@ def _outermost(code: types.CodeType) -> Iterator[types.CodeType]:
 
 
 def _mark(path: str, tree: ast.Module) -> dict[int, int]:
-    """Puts a mark into each block of each function; returns the first line of each line's block."""
+    """Insert a probe into each block and map each line to its block's first line."""
     blocks: dict[int, int] = {}
-    for node in ast.walk(tree):  # outer blocks come before those in them
+    for node in ast.walk(tree):  # breadth first, so inner blocks override outer blocks
         for field in _BLOCKS:
             block = getattr(node, field, None)
             if isinstance(node, (ast.Module, ast.ClassDef)) or not isinstance(block, list):

@@ -1,9 +1,9 @@
-"""Where a module can be changed so that it does something else, and how. Pure.
+"""Mutation operators on syntax trees. No I/O.
 
-Three kinds: a statement is left out, a comparison or a condition says something else, a statement
-that awaits trades places with its neighbour. Logging, messages and annotations are left alone:
-nobody has to notice them. Neither is a first assignment left out, of a local name or in `__init__`:
-that is a NameError or an AttributeError and shows nothing.
+There are three kinds: drop a statement, alter a comparison or condition, and swap an await
+statement with the next statement. Logging, messages and annotations are not mutated, because tests
+need not detect such changes. Assignments in `__init__` and the only assignment of a local are not
+dropped: that would merely raise AttributeError or NameError.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ _Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 class Mutant(NamedTuple):
-    """One change.
+    """A single mutation of a source file.
 
     Attributes:
-        path: Of the file, from the top of the checkout.
-        line: Where it begins.
-        last_line: Where it ends.
-        function: The outermost function that it is in, as `Class.method`.
-        number: Which one it is of its file.
-        text: What it does, for people; no other change of the function has the same.
+        path: File path relative to the repository root.
+        line: First affected line.
+        last_line: Last affected line.
+        function: Outermost enclosing function, as `Class.method`.
+        number: Index among the mutants of the file.
+        text: Human-readable description, unique within the function.
     """
 
     path: str
@@ -52,7 +52,7 @@ class Mutant(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Stays the same while other lines of the file change."""
+        """An identifier that is stable when other lines of the file change."""
         return f"{self.path} {self.function} {self.text}"
 
     def __str__(self) -> str:
@@ -67,7 +67,7 @@ class _Site(NamedTuple):
 
 
 def mutants_of(path: str, source: str) -> list[Mutant]:
-    """Returns all changes of a file."""
+    """Return all mutants of a file."""
     mutants = []
     seen: Counter[tuple[str, str]] = Counter()
     for number, (node, function, text, _) in enumerate(_sites(ast.parse(source))):
@@ -81,13 +81,13 @@ def mutants_of(path: str, source: str) -> list[Mutant]:
 
 
 def changed_tree(source: str, mutant: Mutant) -> ast.Module:
-    """Returns a file's syntax tree with one change made."""
+    """Return the syntax tree of `source` with the mutation applied."""
     tree = ast.parse(source)
     for number, site in enumerate(_sites(tree)):
         if number == mutant.number:
             site.change()
             return ast.fix_missing_locations(tree)
-    raise ValueError(f"there is no change {mutant.number} in {mutant.path}")
+    raise ValueError(f"{mutant.path} has no mutant number {mutant.number}")
 
 
 def _sites(tree: ast.Module) -> Iterator[_Site]:
@@ -115,7 +115,7 @@ def _functions(body: list[ast.stmt], at: str) -> Iterator[tuple[str, _Function]]
 
 
 def _noticed(node: ast.AST) -> Iterator[ast.AST]:
-    """Yields a node and what is in it, without texts and annotations."""
+    """Yield a node and its descendants, skipping messages and annotations."""
     yield node
     for field, value in ast.iter_fields(node):
         if field in ("annotation", "returns", "decorator_list", "args") and isinstance(
@@ -134,7 +134,7 @@ def _of_block(block: list[ast.stmt], name: str, names: Counter[str]) -> Iterator
         if _can_be_left_out(statement, name, names):
 
             def drop(at: int = at) -> None:
-                # The compiler leaves it out, and still knows which names are whose.
+                # `if False:` removes the code but preserves the scope of its names.
                 never = ast.If(ast.Constant(False), [block[at]], [])
                 block[at] = ast.copy_location(never, block[at])
 
@@ -194,7 +194,7 @@ def _of_condition(node: ast.AST, name: str) -> Iterator[_Site]:
 
 
 def _is_unnoticed(node: ast.AST) -> bool:
-    """Whether it is a docstring, a log line, a text or a check of what cannot happen."""
+    """Return whether a node is a docstring, log call, f-string or invariant check."""
     if isinstance(node, ast.JoinedStr):
         return True
     if not isinstance(node, ast.Expr):

@@ -1,4 +1,4 @@
-"""What is known of mutants: a file of verdicts that grows, a list of equal ones, and a table."""
+"""The verdict cache, the list of equivalent mutants and the summary table."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from jepsen_tests.mutants.trial import NOT_APPLIED, SURVIVED, UNREACHED, Verdict
 
 EQUIVALENT: Final = "equivalent"
 HANGS: Final = "hangs"
-# `mutant  # why it changes nothing that matters`, one a line
+# One entry per line: `mutant  # reason why it is equivalent`
 EQUAL_ONES: Final = Path(__file__).with_name("equivalent.txt")
 _COLUMNS: Final = ("unit", "property", "integration", SIMULATION, HANGS, EQUIVALENT, SURVIVED)
 
 
 class Results:
-    """Verdicts by the names of their mutants, kept in a file."""
+    """Verdicts by mutant name, backed by an append-only file."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
@@ -32,7 +32,7 @@ class Results:
                     self.found[name] = found
 
     def add(self, verdict: Verdict) -> None:
-        """Keeps one more."""
+        """Record a verdict and append it to the file."""
         self.found[verdict.mutant.name] = verdict.found
         with self._file.open("a") as file:
             line = (verdict.mutant.name, verdict.found, digest(verdict.mutant.path))
@@ -40,13 +40,13 @@ class Results:
 
 
 def equal_ones() -> dict[str, str]:
-    """Returns the names of mutants that change nothing that matters, with the reasons."""
+    """Return the names of the equivalent mutants, each with its reason."""
     lines = EQUAL_ONES.read_text().splitlines()
     return dict(line.split("  # ", 1) for line in lines if line)
 
 
 def kind_of(found: str) -> str:
-    """Returns the column for what has noticed a mutant."""
+    """Return the table column for a verdict."""
     if found.startswith("tests/"):
         return found.split("/")[1]
     if found in (UNREACHED, SURVIVED):
@@ -55,7 +55,7 @@ def kind_of(found: str) -> str:
 
 
 def table(found: Mapping[str, str], places: Sequence[str]) -> str:
-    """Returns how many were noticed by what, for each folder, as a table in Markdown."""
+    """Return a Markdown table of verdict counts per directory."""
     lines = [f"| | {' | '.join(_COLUMNS)} | caught |", "|---" * (len(_COLUMNS) + 2) + "|"]
     for place in (*places, ""):
         kinds = Counter(kind_of(each) for name, each in found.items() if name.startswith(place))
@@ -71,5 +71,5 @@ def _row(kinds: Counter[str]) -> str:
 
 
 def survivors(found: Mapping[str, str], names: Iterable[str]) -> list[str]:
-    """Returns those of some mutants that nothing has noticed."""
+    """Return the names of the mutants that no check killed."""
     return [name for name in names if kind_of(found.get(name, "")) == SURVIVED]

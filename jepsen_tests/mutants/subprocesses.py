@@ -1,4 +1,4 @@
-"""Work in copies of this process, which has loaded everything already, with an end to each."""
+"""Forked workers that inherit all loaded modules and run under time limits."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ Tell = Callable[[Any], None]
 Work = Callable[[Tell], None]
 T = TypeVar("T")
 
-QUIET_S: Final = 60.0  # a child with a mutant that says nothing for so long hangs
-_SOONER_S: Final = 5.0  # a step may use this much processor time, and ten times what it needs
-_FAULT: Final = "the machinery has failed: "
+QUIET_S: Final = 60.0  # a child that is silent for this long counts as hung
+_SOONER_S: Final = 5.0  # CPU allowance per step, on top of ten times its expected time
+_FAULT: Final = "mutation harness failed: "
 
 
 class Child(Generic[T]):
-    """A copy of this process that does something and tells what it finds."""
+    """A forked process that runs a function and reports JSON values over a pipe."""
 
     def __init__(self, subject: T, work: Work) -> None:
-        """Starts it."""
+        """Fork the process and start `work`."""
         self.subject = subject
         self.told: list[Any] = []
         self.began_s = self.heard_s = time.monotonic()
@@ -41,7 +41,7 @@ class Child(Generic[T]):
         os.close(writing)
 
     def is_done(self) -> bool:
-        """Reads what it tells; whether that was all."""
+        """Read the available reports and return whether the child has finished."""
         data = os.read(self.pipe, 1 << 20)
         self.heard_s = time.monotonic()
         *lines, self._rest = (self._rest + data).split(b"\n")
@@ -49,10 +49,12 @@ class Child(Generic[T]):
         return not data or (bool(self.told) and self.told[-1] is None)
 
     def end(self) -> list[Any]:
-        """Ends it and all that it has started; returns what it has told, None last if that is all.
+        """Kill the child's process group and return its reports.
+
+        The last report is None if the work ran to completion.
 
         Raises:
-            RuntimeError: It failed where no mutant can be the reason.
+            RuntimeError: The child failed for a reason unrelated to the mutant.
         """
         os.close(self.pipe)
         with contextlib.suppress(ProcessLookupError):
@@ -67,10 +69,11 @@ class Child(Generic[T]):
 def work_through(
     works: Iterable[tuple[T, Work]], jobs: int, quiet_s: float = QUIET_S
 ) -> Iterator[Child[T]]:
-    """Yields children as they end, so many at once, or have said nothing for too long."""
+    """Run up to `jobs` children at a time and yield each when it ends or hangs."""
     waiting = iter(works)
     running: list[Child[T]] = []
-    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that none is left behind
+    # so that `finally` kills the children
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     try:
         while True:
             while len(running) < jobs and (work := next(waiting, None)) is not None:
@@ -90,14 +93,14 @@ def work_through(
 
 
 def allow(seconds: float) -> None:
-    """Lets this process use some processor time, several times what a step should need."""
+    """Set the CPU limit to allow a step that normally takes `seconds`."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     most = int(usage.ru_utime + usage.ru_stime + _SOONER_S + 10 * seconds) + 1
     resource.setrlimit(resource.RLIMIT_CPU, (most, resource.getrlimit(resource.RLIMIT_CPU)[1]))
 
 
 def _work(work: Work, pipe: int, folder: str) -> None:
-    """Does the work and ends this process."""
+    """Run `work` in the child, then exit the process."""
 
     def tell(what: Any) -> None:
         os.write(pipe, json.dumps(what).encode() + b"\n")

@@ -1,4 +1,4 @@
-"""Tries mutants: puts each into a copy of this process and runs what reaches its line."""
+"""Mutant trials: apply a mutant in a forked process and run the checks that cover it."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ NOT_APPLIED: Final = "could not be made"
 
 
 class Limits(NamedTuple):
-    """How much is done for one mutant.
+    """The budget for one mutant.
 
     Attributes:
-        seeds: Of the simulation.
-        seconds: Processor time of all tests, as they are without it.
+        seeds: Number of simulation seeds.
+        seconds: Total CPU time of the tests, as measured on the unmodified code.
     """
 
     seeds: int
@@ -30,12 +30,12 @@ class Limits(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What came out.
+    """The outcome of one trial.
 
     Attributes:
-        mutant: Which.
-        found: What has noticed it, or one of the constants above.
-        seconds: Processor time of all that ran, if the mutant has not changed that.
+        mutant: The mutant that was tested.
+        found: The check that killed the mutant, or one of the constants above.
+        seconds: CPU time of the checks that ran, as measured on the unmodified code.
     """
 
     mutant: Mutant
@@ -44,7 +44,7 @@ class Verdict(NamedTuple):
 
 
 def chosen(mutant: Mutant, reaches: Iterable[Reach], limits: Limits) -> list[Reach]:
-    """Returns the first checks that run a mutant's line."""
+    """Return the first checks that cover the mutant's lines and fit the budget."""
     lines = range(mutant.line, mutant.last_line + 1)
     found = []
     seconds, seeds = limits.seconds, limits.seeds
@@ -67,7 +67,7 @@ _NONE: Final[frozenset[int]] = frozenset()
 def verdicts(
     checks: Checks, trials: Iterable[tuple[Mutant, Sequence[Reach]]], jobs: int
 ) -> Iterator[Verdict]:
-    """Yields what notices each mutant, as that is known."""
+    """Run the trials and yield each verdict as soon as it is available."""
     works = []
     seconds = {}
     for mutant, reaching in trials:
@@ -77,12 +77,12 @@ def verdicts(
         else:
             yield Verdict(mutant, UNREACHED, 0.0)
     for child in work_through(works, jobs):
-        *ran, found = child.end() or ["at once"]
-        if found is None:  # it has told all, its verdict last
+        *ran, found = child.end() or ["before the first check"]
+        if found is None:  # the child completed; its last report is the verdict
             found = ran.pop()
         else:
             ran.append(found)
-            found = f"hangs, or ends the process: {found}"
+            found = f"hangs or crashes: {found}"
         yield Verdict(child.subject, found, sum(seconds.get(name, 0.0) for name in ran))
 
 
@@ -108,10 +108,10 @@ def _trial(checks: Checks, mutant: Mutant, reaching: Sequence[Reach]) -> Work:
 
 
 def put_in(mutant: Mutant) -> None:
-    """Replaces the code of a mutant's function in this process, wherever it is used.
+    """Apply a mutant to the live functions of this process.
 
     Raises:
-        ValueError, SyntaxError, LookupError: That cannot be done.
+        ValueError, SyntaxError, LookupError: The mutant cannot be applied.
     """
     tree = changed_tree(Path(mutant.path).read_text(), mutant)
     replaced = replace_code({mutant.path: tree})

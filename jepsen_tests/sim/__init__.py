@@ -1,27 +1,30 @@
-"""The real broker, raft, store and client code on a virtual clock, network and disk.
+"""Deterministic simulation: production code on a virtual clock, network and disk.
 
-One seed decides everything: `dledger jepsen sim --first SEED --seeds 1 --trace` repeats a run
-exactly. `tests/property/jepsen_tests/sim/test_repeats.py` holds it to that; `disturbances` watches
-that the
-product touches no real clock, chance or thread meanwhile.
+The seed determines the whole run: `dledger jepsen sim --first SEED --seeds 1 --trace` replays it
+exactly. `tests/property/jepsen_tests/sim/test_repeats.py` verifies this, and `determinism` detects
+any use of a real clock, random source or thread.
 
-The layer `broker` runs whole brokers with LMDB, snapshots and retention, nameservers and clients.
-The layer `raft` runs the replicated log alone; state machine and clients are stand-ins. In neither
-are the kernel, uvloop, TLS and gRPC.
+The `broker` layer runs complete brokers (with LMDB, snapshots and retention), nameservers and
+clients. The `raft` layer runs only the replicated log, with a stub state machine and stub clients.
+Neither layer covers the kernel, uvloop, TLS or gRPC.
 
-*   A killed process never runs again; a paused one runs late, also in the middle of a callback.
-*   LMDB is real, in memory. A killed process keeps it; after a loss of power the broker discards it
-    and restores its snapshot.
-*   Each operation on a real file may be where the process dies or the disk is full (`state_disk`).
-*   Connections are TCP's: ordered, nothing lost within one. A cut holds bytes back until it heals,
-    the user timeout passes or somebody resets.
-*   What a sync covers is fixed when it begins, and durable when it ends. A loss of power loses any
-    part of the rest.
-*   Limits are small (`small_limits`): what takes thousands of messages elsewhere takes five here.
-*   During a run `oracle` checks the rules of Raft and of durability. After it all faults end, and a
-    leader must serve, features must come to an end and replicas must become equal, each within a
-    bound. Then the checkers judge the history.
+The fault model:
 
-A seed that once found something is kept as a plan in `regressions`, since what a seed does moves
-when the product's timing does.
+*   A killed process never runs again. A process can be paused, even within a callback.
+*   LMDB is real and stored in memory. It survives a kill. After a power loss the broker
+    discards it and restores a snapshot.
+*   Any operation on a real file can crash the process or hit a full disk (`state_disk`).
+*   Connections behave like TCP: ordered and lossless. A partition delays bytes until it
+    heals, the user timeout expires or the connection is reset.
+*   A sync covers the data written before it starts, which is durable when it ends.
+    A power loss can discard any part of the unsynced data.
+*   Limits are lowered (`small_limits`), so five messages reach code that otherwise
+    needs thousands.
+
+During a run, `oracle` checks the Raft and durability invariants. Afterwards all faults are healed
+and liveness is checked, each step with a deadline: a leader must serve, the workloads must finish
+and the replicas must converge. Finally the checkers verify the history.
+
+A seed that found a bug is stored as a plan in `regressions`, because the behavior of a seed changes
+with the timing of the production code.
 """

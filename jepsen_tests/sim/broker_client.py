@@ -1,4 +1,4 @@
-"""The clients of the broker layer: real ones, one machine each."""
+"""Production clients for the broker layer, each on its own simulated machine."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ BROKER_NAME = "broker-a"
 QUEUES = 2
 PORT, RAFT_PORT, NAMESERVER_PORT = 10_911, 10_912, 9_876
 NAMESERVER = "10.0.1.1"
-LEADER_POLL_S = 0.2  # searches for a leader would be half of all requests otherwise
+LEADER_POLL_S = 0.2  # otherwise leader discovery would be half of all requests
 
 
 class Client:
-    """One client machine: a producer and a consumer in one process."""
+    """A client machine that runs a producer and a consumer in one process."""
 
     def __init__(self, world: World, number: int) -> None:
         self.world = world
@@ -51,20 +51,20 @@ class Client:
         )
 
     def session_named(self, name: str) -> SessionConfig:
-        """Returns the settings of a session that the seed names."""
+        """Return a session configuration with a deterministic client ID."""
         client_id = f"{self.process.name}@1#{name}"
         return SessionConfig(
             client_id=client_id, heartbeat_s=5.0, route_poll_s=5.0, leader_poll_s=LEADER_POLL_S
         )
 
     async def start(self) -> None:
-        """Starts both."""
+        """Start the producer and the consumer."""
         await self.producer.start()
         await self.consumer.start()
 
 
 def producer_config(session: SessionConfig, *, retries: bool) -> ProducerConfig:
-    """Returns the producers' settings."""
+    """Return the configuration of the simulated producers."""
     return ProducerConfig(
         send_timeout_s=4.0,
         attempt_timeout_s=2.0,
@@ -75,7 +75,7 @@ def producer_config(session: SessionConfig, *, retries: bool) -> ProducerConfig:
 
 
 class Clients:
-    """All clients of a run, as what they do together sees them."""
+    """The clients of a run and the state that their workloads share."""
 
     client_class: type[Client] = Client
 
@@ -83,14 +83,14 @@ class Clients:
         self.world = world
         self.clients = [self.client_class(world, number) for number in range(world.plan.clients)]
         self.queues = [MessageQueue(TOPIC, BROKER_NAME, number) for number in range(QUEUES)]
-        self.away_until = 0.0  # so long the group of consumers pauses
+        self.away_until = 0.0  # the consumer group is paused until this time
         self._next_process = 0
 
     def process(self) -> int:
-        """Returns a new process number of the history."""
+        """Allocate a process ID for the history."""
         self._next_process += 1
         return self._next_process
 
     def topics(self) -> list[str]:
-        """Returns the topics of the run."""
+        """Return the topics of the run."""
         return [TOPIC]

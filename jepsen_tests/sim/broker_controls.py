@@ -1,4 +1,4 @@
-"""Broken brokers for the broker layer: parts exchanged from outside, for the time of a run."""
+"""Planted faults for the broker layer, patched in for the duration of a run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Surroundings = Callable[[], AbstractContextManager[None]]
 
 
 def _exchanged(owner: Any, name: str, part: Any) -> Surroundings:
-    """Returns surroundings in which a part is another one."""
+    """Return a context manager factory that replaces an attribute with `part`."""
 
     @contextmanager
     def exchange() -> Iterator[None]:
@@ -39,7 +39,7 @@ def _exchanged(owner: Any, name: str, part: Any) -> Surroundings:
 
 
 class _AnswersEarly(OffsetCommits):
-    """Answers a commit before it is replicated."""
+    """Planted fault: an offset commit is acknowledged before it is replicated."""
 
     def add(
         self,
@@ -77,7 +77,7 @@ def _due_early(self: TimerReader, now_ms: int, *arguments: Any, **settings: Any)
 
 
 class _Forgetful:
-    """A listener: a new leader knows nothing of what producers have sent."""
+    """A Raft listener that clears the producer state when its replica becomes leader."""
 
     def __init__(self, broker: SimulatedBroker) -> None:
         self._broker = broker
@@ -101,7 +101,7 @@ class _ForgetsProducers(SimulatedBroker):
 
 
 class ForgetsProducers(BrokerServer):
-    """Runs brokers that lose the table of producers' sends at a change of leader."""
+    """Planted fault: brokers lose their producer state on a leader change."""
 
     broker_class = _ForgetsProducers
 

@@ -1,8 +1,8 @@
-"""The broker layer: whole brokers, a nameserver and real clients.
+"""The client workload of the broker layer.
 
-Everything above the sockets is the product's own: `broker.server.Broker` with its processors,
-`RaftNode`, `TcpTransport`, `RemotingServer`, `CommitLog`, LMDB state, `NameserverServer`, and the
-clients. `broker_server` has the brokers, this module what clients do.
+Everything above the sockets is production code: `broker.server.Broker` with its handlers,
+`RaftNode`, `TcpTransport`, `RemotingServer`, `CommitLog`, the LMDB state, `NameserverServer` and
+the clients. The brokers are set up in `broker_server`.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from jepsen_tests.sim.world import LivenessError, World, definite
 from nameserver.server import NameserverConfig, NameserverServer
 
 QUEUES_MAX = 8
-FLOOD_BODY_BYTES = 6_000  # a flood fills segments, so that retention has something to drop
+FLOOD_BODY_BYTES = 6_000  # large enough to fill segments for retention to delete
 
 
 class BrokerClients(Clients):
-    """All clients, the nameserver, and what they saw."""
+    """The nameserver and the clients, which record their operations in the history."""
 
     def __init__(self, world: World) -> None:
         self.acknowledged = 0
@@ -60,24 +60,24 @@ class BrokerClients(Clients):
         self._files.enter_context(small_limits(world.plan.seed))
 
     def _changed(self, operation: str, path: Path) -> None:
-        """A file changes that lies on the disk of one of the brokers' machines."""
+        """Route a change of a real file to the simulated disk of the owning host."""
         name = path.relative_to(self._directory).parts[0]
         self.world.hosts[name].change_file(operation, path)
 
     def close_files(self) -> None:
-        """Removes the directory of the LMDB environments."""
+        """Remove the directory of the LMDB environments."""
         self._files.close()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def flood(self, _host: Host, count: int) -> None:
-        """Has many large messages sent at once."""
+        """Start `count` concurrent sends of large messages."""
         for number in range(count):
             client = self.clients[number % len(self.clients)]
             work = self._append(client, self.process(), 1, FLOOD_BODY_BYTES, number % QUEUES)
             self._flooding.append(client.process.spawn(work))
 
     async def prepare(self) -> None:
-        """Starts nameserver and clients, and sends the message that creates the topic."""
+        """Start the nameserver and clients, and create the topic with a first send."""
         world = self.world
         nameserver = NameserverServer(
             NameserverConfig(host=NAMESERVER, port=NAMESERVER_PORT), HostClock(world.loop)
@@ -88,7 +88,7 @@ class BrokerClients(Clients):
         deadline = world.loop.time() + 20.0
         while not self.acknowledged:
             if world.loop.time() > deadline:
-                raise LivenessError("no first message was acknowledged within 20 s")
+                raise LivenessError("the first message was not acknowledged within 20 s")
             await self._run(self.clients[0], self._append(self.clients[0], self.process(), 0, 0))
             await asyncio.sleep(0.05)
         for feature in self._features:
@@ -97,18 +97,18 @@ class BrokerClients(Clients):
     def _chosen(self) -> list[str]:
         chosen = set(self.world.plan.features)
         if chosen & {"delays", "topics"}:
-            chosen.add("group")  # when a message comes, only who waits for it can tell
+            chosen.add("group")  # only a waiting consumer observes delivery times
         return [name for name in KINDS if name in chosen]
 
     def topics(self) -> list[str]:
-        """Returns the topics of the run."""
+        """Return the topics of the run."""
         return [
             *super().topics(),
             *(topic for feature in self._features for topic in feature.topics),
         ]
 
     async def run(self, until: float) -> None:
-        """Runs all clients until then."""
+        """Run all workloads until the virtual time `until`."""
         lanes = [
             client.process.spawn(self._lane(client, lane, until))
             for client in self.clients
@@ -124,15 +124,15 @@ class BrokerClients(Clients):
             await asyncio.wait(self._flooding)
 
     async def settle(self) -> None:
-        """Brings to an end what clients do beside sending and reading."""
+        """Finish the optional workloads."""
         for feature in self._features:
             try:
                 await feature.settle()
             except LivenessError as error:
-                self.world.oracle.violated("liveness", str(error))  # what it left is still read
+                self.world.oracle.violated("liveness", str(error))  # the final reads still run
 
     async def _lane(self, client: Client, lane: int, until: float) -> None:
-        """One operation after another."""
+        """Run random operations sequentially until `until`."""
         world, plan = self.world, self.world.plan
         random = Random(f"lane/{plan.seed}/{client.process.name}/{lane}")
         process, sequence = self.process(), 0
@@ -183,7 +183,7 @@ class BrokerClients(Clients):
         return bool(status != "info")
 
     async def _length(self, client: Client, process: int, queue: int) -> None:
-        """Asks the leader how long a queue is; linearizable."""
+        """Record a linearizable read of a queue's end offset."""
         world = self.world
         begin = world.now_ns()
         end, error = None, ""
@@ -205,7 +205,7 @@ class BrokerClients(Clients):
         )
 
     async def _pull(self, client: Client, process: int, queue: int, random: Random) -> None:
-        """Pulls from any replica: may be stale, never from the future, never uncommitted."""
+        """Record a pull from any replica, which may be stale but never uncommitted."""
         world = self.world
         begin = world.now_ns()
         consumer, name = client.consumer, self.queues[queue]
@@ -240,7 +240,7 @@ class BrokerClients(Clients):
         )
 
     async def prove_progress(self, deadline: float) -> None:
-        """Sends from every client until each was acknowledged once, or time is over."""
+        """Require an acknowledged send from every client before the deadline."""
         world = self.world
 
         async def prove(client: Client) -> None:
@@ -250,7 +250,9 @@ class BrokerClients(Clients):
                     if isinstance(last, Append) and last.status == "ok":
                         return
                 await asyncio.sleep(0.05)
-            raise LivenessError(f"{client.process.name} got nothing acknowledged after healing")
+            raise LivenessError(
+                f"no send from {client.process.name} was acknowledged after healing"
+            )
 
         for client in self.clients:
             await self._run(client, prove(client))
@@ -259,7 +261,7 @@ class BrokerClients(Clients):
         return await client.process.spawn(work)
 
     async def final_reads(self) -> None:
-        """Reads every queue from every replica's state and log, and compares their states."""
+        """Read every queue from every replica and compare the state digests."""
         world = self.world
         digests = {}
         for host in world.healthy():
@@ -268,12 +270,12 @@ class BrokerClients(Clients):
             except CorruptRecordError as error:
                 if not host.damaged:
                     raise
-                host.refused = str(error)  # a sealed segment is checked when it is read
+                host.refused = str(error)  # a sealed segment is verified only when read
         if len(set(digests.values())) > 1:
             world.oracle.violated("state-digest", f"replicas differ: {digests}")
 
     def _read_all(self, host: Host) -> str:
-        """Reads every queue of a replica; returns the digest of its state."""
+        """Read every queue of a replica and return its state digest."""
         store = host.app.broker.store
         for name in self.topics():
             topic = store.topic(name)

@@ -1,4 +1,4 @@
-"""Changes of the group in the broker layer: what `dledger replica rebuild` does to a directory."""
+"""Membership changes in the broker layer, modeled on `dledger replica rebuild`."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from jepsen_tests.sim.state_disk import unwatched
 
 
 class BrokerOperator(Operator):
-    """Removes and rebuilds brokers."""
+    """An operator that removes and rebuilds brokers."""
 
     def address(self, host: Host) -> str:
-        """Returns where clients find a broker."""
+        """Return the broker's client address."""
         return f"{host.address}:{PORT}"
 
     def wipe(self, host: Host) -> None:
-        """Takes everything from a machine that it had stored, its state too."""
+        """Erase all data of a host, including its LMDB state."""
         super().wipe(host)
         with unwatched():
             shutil.rmtree(state_directory(self._world) / host.name, ignore_errors=True)
 
     def invite(self, host: Host, joined: Configuration) -> None:
-        """Prepares the data directory."""
+        """Write the join marker into the host's data directory."""
         member = joined.member(host.name)
         if member is None:
-            raise LookupError(f"{host.name} is not in {joined}")
+            raise LookupError(f"{host.name} is not a member of {joined}")
         joining = Joining(host.name, member.incarnation, describe(joined))
         with unwatched():
             write_joining(state_directory(self._world) / host.name, joining)

@@ -1,9 +1,9 @@
-"""One broker of the broker layer: the product's own, on simulated machines.
+"""A production broker on a simulated host.
 
-What stands in is what a broker is handed: the clock, the CommitLog's file system, its sync thread
-and its maintenance thread. LMDB is the real one, in a directory in memory: a killed process keeps
-it, and a machine that lost power has another boot id, so that the broker discards the state,
-restores its newest snapshot and replays its log.
+Only the broker's injected dependencies are simulated: the clock, the CommitLog's file system, the
+sync thread and the maintenance thread. LMDB is real and lives in an in-memory directory, so it
+survives a kill. A power loss changes the boot ID, which makes the broker discard its state, restore
+the newest snapshot and replay the log.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ COPY_S_MAX = 1.0
 
 
 class SimulatedMaintenance:
-    """The maintenance thread: one piece of work after the other, each taking the disk's time.
+    """A simulated maintenance thread that runs jobs serially with disk latency.
 
-    Satisfies `broker.disk.maintenance_thread.Maintenance`.
+    Implements `broker.disk.maintenance_thread.Maintenance`.
     """
 
     def __init__(self, disk: Disk) -> None:
@@ -67,7 +67,7 @@ class SimulatedMaintenance:
         self._turn = asyncio.Lock()
 
     async def run(self, work: Callable[[], T], meanwhile: Callable[[], None] | None = None) -> T:
-        """Returns what the work returns, or raises what it raises."""
+        """Run `work` between two simulated delays and return its result."""
         async with self._turn:
             await asyncio.sleep(self._took_s())
             result = work()
@@ -75,18 +75,19 @@ class SimulatedMaintenance:
             return result
 
     def _took_s(self) -> float:
-        """A copy takes a sync at least, and at times as long as if there were much to copy.
+        """Draw the duration of a copy, from one to 30 sync latencies.
 
-        But not longer than a healed group may take to become equal: an installation waits for it.
+        The duration is capped because a snapshot installation waits for the copy, and healed
+        replicas must converge within a deadline.
         """
         return min(COPY_S_MAX, self._disk.sync_latency() * self._disk.random.choice((1, 4, 30)))
 
     def close(self) -> None:
-        """Does nothing."""
+        """Do nothing: there is no thread to stop."""
 
 
 class ObservedInstaller(Installer):
-    """Tells the oracle that a state has become another one."""
+    """An installer that reports each snapshot installation to the oracle."""
 
     def __init__(self, host: Host, world: World, *parts: Any) -> None:
         super().__init__(*parts)
@@ -94,14 +95,14 @@ class ObservedInstaller(Installer):
         self._world = world
 
     def receive(self, applied_index: int, size_bytes: int, crc: int) -> FileWriter:
-        """Begins to receive one; the file is closed with the process."""
+        """Start receiving a snapshot; the file is closed if the process dies."""
         writer = self._host.app.receiving = super().receive(applied_index, size_bytes, crc)
         return writer
 
     async def _install(
         self, writer: FileWriter, record: bytes, may_install: Callable[[], bool]
     ) -> int:
-        await asyncio.sleep(self._world.plan.install_s)  # as if there were much to check and copy
+        await asyncio.sleep(self._world.plan.install_s)  # simulates a large snapshot
         return await super()._install(writer, record, may_install)
 
     def _exchange(self, info: SnapshotInfo, record: bytes) -> None:
@@ -110,7 +111,7 @@ class ObservedInstaller(Installer):
 
 
 class ObservedMachine:
-    """The broker's state machine, and the oracle's eyes on it."""
+    """A wrapper of the broker's state machine that reports to the oracle."""
 
     def __init__(
         self, machine: BrokerStateMachine, world: World, process: str, stores: Stores
@@ -119,19 +120,19 @@ class ObservedMachine:
         self._world = world
         self._process = process
         self._stores = stores
-        self._partly: list[object] = []  # results of entries before one that found no room
+        self._partly: list[object] = []  # results from before a DiskFullError
 
     @property
     def applied_index(self) -> int:
-        """Index of the last entry applied."""
+        """The index of the last applied entry."""
         return self._machine.applied_index
 
     def apply(self, entries: Sequence[Any]) -> list[object]:
-        """Applies entries."""
+        """Apply entries and report them to the oracle."""
         dropped: Dropped = self._world.dropped  # type: ignore[attr-defined]
         results, self._partly = self._partly, []
         while len(results) < len(entries):
-            # What drops messages comes alone, so that those just before it are seen.
+            # Apply a deleting entry separately, to observe the messages just before it.
             left = entries[len(results) :]
             at = next((at for at, entry in enumerate(left) if dropped.drops(entry)), len(left))
             part = left[: max(at, 1)]
@@ -147,7 +148,7 @@ class ObservedMachine:
 
 
 class SimulatedBroker(Broker):
-    """A broker whose parts can be looked at, also while it starts."""
+    """A broker that exposes its components to the oracle, even during startup."""
 
     def __init__(self, world: World, host: Host, config: BrokerConfig) -> None:
         name = host.process.name if host.process else host.name
@@ -190,7 +191,7 @@ class SimulatedBroker(Broker):
         return opened
 
     def _watch_front(self, stores: Stores) -> None:
-        """Sees that no file of the log goes while the state needs it, or a start would."""
+        """Check that no segment needed by the state or by recovery is deleted."""
         log, store, violated = stores.log, stores.store, self.world.oracle.violated
         release = log.release_front
 
@@ -199,10 +200,12 @@ class SimulatedBroker(Broker):
             newest = stores.snapshots.newest
             covered = 0 if newest is None else newest.applied_index
             if removal is not None and log.first_index > covered + 1:
-                text = f"{self.host.name} has a log from {log.first_index}, a snapshot to {covered}"
+                text = (
+                    f"{self.host.name}: log starts at {log.first_index}, snapshot ends at {covered}"
+                )
                 violated("log-dropped", text)
             if removal is not None and log.offset_min > store.retained_offset:
-                text = f"{self.host.name} drops what lies behind {store.retained_offset}"
+                text = f"{self.host.name} deleted data past retained offset {store.retained_offset}"
                 violated("log-dropped", text)
             return removal
 
@@ -213,14 +216,14 @@ class SimulatedBroker(Broker):
         return ObservedInstaller(self.host, self.world, *parts)
 
     def _connect(self, context: BrokerContext, *parts: Any) -> Any:
-        context.pid = self.host.incarnation  # shown to clients, so it must be the seed's
+        context.pid = self.host.incarnation  # visible to clients, so must be deterministic
         return super()._connect(context, *parts)
 
     def _make_raft(self, log: CommitLog, machine: Any, installer: Any) -> RaftNode:
         process = self.host.process
         name = process.name if process else self.host.name
         if self.opened is None:
-            raise RuntimeError("a node over nothing")
+            raise RuntimeError("cannot create the Raft node before the stores are open")
         observed: Any = ObservedMachine(machine, self.world, name, self.opened)
         node = super()._make_raft(log, observed, installer)
         node.add_listener(Listener(self.world, self.host, node, log))
@@ -228,7 +231,7 @@ class SimulatedBroker(Broker):
 
 
 class BrokerServer:
-    """One broker's process."""
+    """The server process of one broker."""
 
     broker_class: type[SimulatedBroker] = SimulatedBroker
 
@@ -241,7 +244,7 @@ class BrokerServer:
         self.receiving: FileWriter | None = None
 
     async def run(self) -> None:
-        """Starts the broker and waits until it must not go on."""
+        """Start the broker and run until it fails."""
         broker = self.broker = self.broker_class(
             self.world, self.host, broker_config(self.world, self.host)
         )
@@ -250,11 +253,11 @@ class BrokerServer:
         raise await broker.wait_failed()
 
     def compact(self, keep: int) -> int:
-        """Does nothing: retention drops what its settings say; see `Plan.retention_s`."""
+        """Do nothing: brokers compact through retention (see `Plan.retention_s`)."""
         return 0 * keep
 
     def close_files(self) -> None:
-        """Closes LMDB without syncing, and a snapshot that comes, as a process does that dies."""
+        """Close LMDB and any incoming snapshot without syncing, as a crash would."""
         if self.receiving is not None:
             self.receiving._file.close()
         if self.broker is not None and self.broker.opened is not None:
@@ -262,7 +265,7 @@ class BrokerServer:
 
 
 def state_directory(world: World) -> Path:
-    """Returns the run's directory for LMDB, in memory where the machine has such a place."""
+    """Return the run's LMDB directory, in /dev/shm if available."""
     path: Path | None = getattr(world, "directory", None)
     if path is None:
         shared = Path("/dev/shm")  # noqa: S108
@@ -274,7 +277,7 @@ def state_directory(world: World) -> Path:
 
 
 def broker_config(world: World, host: Host) -> BrokerConfig:
-    """Returns a replica's configuration: the defaults, with small files and the plan's times."""
+    """Return a replica's configuration, with small files and the plan's timing."""
     plan = world.plan
     replicas = [
         ReplicaConfig(
@@ -303,7 +306,8 @@ def broker_config(world: World, host: Host) -> BrokerConfig:
             snapshot_interval_s=plan.snapshot_s,
         ),
         limits=LimitsSection(),
-        # Clocks are days off, and until a group has its own, by the leader's sends are forgotten.
+        # Producer state expires by the leader's clock until the group clock exists, and clocks can
+        # be days off.
         idempotence=LaneLimits(idle_s=30 * 86_400),
         timing=TimingSection(
             retention_check_s=min(10.0, plan.retention_s / 4 or 10.0),

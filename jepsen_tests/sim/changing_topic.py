@@ -1,7 +1,7 @@
-"""A topic that grows, shrinks, goes away and returns, while messages are sent to it.
+"""Workload that resizes, deletes and re-creates a topic while producers send to it.
 
-What was sent to it must reach the group all the same (D1), whatever queue it had to go to, unless
-the topic was deleted after it was sent.
+Every message must reach the consumer group regardless of its queue (D1), unless the topic was
+deleted after the send.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SETTLE_S = 20.0
 
 
 class ChangingTopic(Feature):
-    """An operator who changes a topic, and producers who do not know of it."""
+    """An operator that changes a topic, and producers that are unaware of the changes."""
 
     topics = (CHANGING,)
 
@@ -40,14 +40,14 @@ class ChangingTopic(Feature):
             clock=client.clock,
         )
         random, seconds = self.random("pause"), self.world.plan.seconds
-        # Counted from the begin of the load; for some seeds the group of consumers pauses then.
+        # For some seeds the consumer group pauses this long after the load starts.
         self._pause_s = seconds * random.uniform(0.1, 0.4) if random.random() < 0.5 else None
-        self._queue_count = 2  # in the end
-        self._sent: dict[int, int] = {}  # values not excused yet, and the process that sent them
-        self._is_doubtful = False  # a deletion is under way, or may still come
+        self._queue_count = 2  # final queue count
+        self._sent: dict[int, int] = {}  # process by value, until exempted
+        self._is_doubtful = False  # a deletion is in flight or may still apply
 
     async def start(self) -> None:
-        """Creates the topic."""
+        """Create the topic."""
         await self._client.process.spawn(self._admin.start())
         await self._client.process.spawn(self._create(2))
 
@@ -59,11 +59,11 @@ class ChangingTopic(Feature):
                 return
             except DLedgerError as error:
                 if self.world.loop.time() > deadline:
-                    raise LivenessError(f"the topic cannot be made: {error}") from error
+                    raise LivenessError(f"cannot create the topic: {error}") from error
                 await asyncio.sleep(REST_S)
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
-        """The operator, and a producer a client."""
+        """Return the operator and one producer per client."""
         producers = [(client, self._produce(client, until)) for client in self.clients.clients]
         return [(self._client, self._change(until)), *producers]
 
@@ -83,7 +83,7 @@ class ChangingTopic(Feature):
             await self._shrink_unread(until)
 
     async def _shrink_unread(self, until: float) -> None:
-        """Takes queues away that hold what a group will read that is not there now."""
+        """Pause the consumer group, then remove queues that hold unconsumed messages."""
         loop = self.world.loop
         self.clients.away_until = until + 1.0
         self._queue_count = 1
@@ -99,11 +99,11 @@ class ChangingTopic(Feature):
             await self._admin.delete_topic(CHANGING)
             self._is_doubtful = False
         except DLedgerError:
-            pass  # what is under way somewhere deletes it later, perhaps also the next one
+            pass  # may still apply later, even to the re-created topic
         self._excuse()
 
     def _excuse(self) -> None:
-        """Nobody owes what was sent before a deletion ended."""
+        """Exempt messages sent before the end of a deletion from the delivery rule."""
         now = self.world.now_ns()
         for value, process in self._sent.items():
             self.world.history.append(
@@ -113,7 +113,7 @@ class ChangingTopic(Feature):
 
     async def _produce(self, client: Client, until: float) -> None:
         random = self.random(client.process.name)
-        # A delay counts by the clock of the leader: with jumping clocks nothing can be demanded.
+        # Delays use the leader's clock, so they cannot be checked if clocks jump.
         delays = (0,) if self.world.plan.clocks_jump else (0, 0, 400, 2_000)
         process, sequence = self.clients.process(), 0
         while self.world.loop.time() < until:
@@ -145,6 +145,6 @@ class ChangingTopic(Feature):
             self.world.history.append(record)
 
     async def settle(self) -> None:
-        """Lets the topic be there, perhaps with fewer queues, and everything be due."""
+        """Ensure the topic exists at its final size and wait for delayed messages."""
         await self._client.process.spawn(self._create(self._queue_count))
         await self.wait_due()

@@ -1,6 +1,6 @@
-"""Slips that tests of one part would notice: planted here, for whole brokers must notice them too.
+"""Planted faults in single components that the broker layer must also detect.
 
-Most are about effects: one that happens twice, one that is undone, one that comes too early.
+Most of them duplicate an effect, undo an effect or cause an effect too early.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from store.state.timer_table import Timer
 
 _RUNS_MAX = 100
 
-# --- twice ----------------------------------------------------------------------------------------
+# --- duplicated effects ---
 
 _end_once: Any = TransactionService._under_way
 
 
 async def _end_again(self: TransactionService, half_offset: int, propose: Any) -> None:
-    """An end of unknown outcome is forgotten, so that another one may follow it."""
+    """Forget a commit or rollback with an unknown outcome, allowing a second one."""
     try:
         await _end_once(self, half_offset, propose)
     except DLedgerError:
@@ -52,7 +52,7 @@ def _arrive_whatever(
     timer_keys: Sequence[bytes],
     _error: DLedgerError | None = None,
 ) -> None:
-    """Timers of which nobody knows whether they are delivered are delivered again."""
+    """Deliver timers again after a delivery with an unknown outcome."""
     _arrive(self, term, timer_keys)
 
 
@@ -62,11 +62,11 @@ _end_known: Any = UnderWay.end
 def _end_whatever(
     self: UnderWay, places: Sequence[PoppedMessageKey], _error: DLedgerError | None = None
 ) -> None:
-    """What may still become of a message that was given out is forgotten."""
+    """Forget a pending change to a popped message even if its outcome is unknown."""
     _end_known(self, places)
 
 
-# --- undone ---------------------------------------------------------------------------------------
+# --- undone effects ---
 
 _add: Any = OffsetCommits.add
 
@@ -79,7 +79,7 @@ def _add_first(
     offset: int,
     callback: Committed | None = None,
 ) -> None:
-    """Of the commits that have gathered for a queue the first one counts."""
+    """Keep the first pending offset commit of a queue instead of the last."""
     _add(
         self, group, topic, queue_id, self._offsets.get((group, topic, queue_id), offset), callback
     )
@@ -89,7 +89,7 @@ _acknowledge: Any = _AckedQueue.acknowledge
 
 
 def _acknowledge_any(self: _AckedQueue, ack: Ack) -> Acked:
-    """Whoever has had a message may acknowledge it, also while another one has it."""
+    """Accept a stale receipt handle while another consumer has the lease."""
     rows: Any = self._batch.rows
     [offset, *_] = offsets_of(ack.key.start, unpack_bits(ack.bits))
     for _, key in runs_of(rows, self._key, _RUNS_MAX):
@@ -105,7 +105,7 @@ _fits: Any = _Checked._fits
 
 
 def _fits_at_any_time(self: _Checked) -> bool:
-    """What comes again may get the pop time that it had, if the clock was put back."""
+    """Let a redelivery reuse a pop time after the clock has moved back."""
     fits = _fits(self)
     self.pop_ms_min = max([0, *(pick.key.pop_ms for pick in self.part.taken)])
     return bool(fits)
@@ -119,16 +119,16 @@ def _cancel_early(
     timers: Sequence[Timer],
     callback: Callable[[int, DLedgerError | None], None],
 ) -> None:
-    """A recall is answered as soon as it is proposed."""
+    """Acknowledge a recall as soon as it is proposed."""
     _cancel(self, timers, lambda _count, _error: None)
     callback(len(timers), None)
 
 
-# --- too early ------------------------------------------------------------------------------------
+# --- premature effects ---
 
 
 async def _cover_nothing(self: Snapshotter, _index: int) -> SnapshotInfo:
-    """Any snapshot will do."""
+    """Return the newest snapshot even if it does not cover the index."""
     return self._stores.snapshots.newest or await self.take()
 
 
@@ -136,7 +136,7 @@ _propose: Any = Appender._propose
 
 
 def _answer_when_proposed(self: Appender, gathering: Any) -> None:
-    """A producer hears where its message will be, as if that were certain."""
+    """Acknowledge a send as soon as it is proposed."""
     _propose(self, gathering)
     self._answer_early(gathering)
 
@@ -145,7 +145,7 @@ _release_front: Any = CommitLog.release_front
 
 
 def _release_all(self: CommitLog, physical_offset: int, _index_max: int) -> Any:
-    """Lets files go that a start would need."""
+    """Release segments that recovery still needs."""
     return _release_front(self, physical_offset, self.last_index)
 
 
@@ -153,27 +153,27 @@ def _read_wall(self: GroupClock) -> int:
     return self._clock.wall_ms()
 
 
-# A leader that goes on leading, and does not know in time what comes of its proposals.
+# The leader keeps leading while its proposals time out with an unknown outcome.
 _UNKNOWN: dict[str, Any] = {"weights": {"stall": 1.0}, "proposal_timeout_ms": 400}
 
 SLIPS: dict[str, Mended] = {
     "transaction-ends-again": Mended(
-        text="the end of a transaction is proposed again after an unknown outcome",
+        text="a commit or rollback is proposed again after an unknown outcome",
         surroundings=exchanged((TransactionService, "_under_way", _end_again)),
         aim=aimed(features=("transactions",), **_UNKNOWN),
     ),
     "timer-again": Mended(
-        text="the delivery of timers is proposed again after an unknown outcome",
+        text="a timer delivery is proposed again after an unknown outcome",
         surroundings=exchanged((TimerDelivery, "_arrive", _arrive_whatever)),
         aim=aimed(features=("delays",), **_UNKNOWN),
     ),
     "dead-letter-again": Mended(
-        text="a dead letter is stored again, or its message given out, after an unknown outcome",
+        text="a message is dead-lettered or delivered again after an unknown outcome",
         surroundings=exchanged((UnderWay, "end", _end_whatever)),
         aim=aimed(features=("pops",), **_UNKNOWN),
     ),
     "old-handle": Mended(
-        text="an old receipt handle acknowledges the next delivery",
+        text="a stale receipt handle acknowledges the next delivery",
         surroundings=exchanged((_AckedQueue, "acknowledge", _acknowledge_any)),
         aim=aimed(features=("pops",)),
     ),
@@ -183,34 +183,34 @@ SLIPS: dict[str, Mended] = {
         aim=aimed(features=("pops",), weights={"clock-jump": 1.0}),
     ),
     "first-commit": Mended(
-        text="of several gathered commits the first one wins",
+        text="the first of several batched offset commits wins",
         surroundings=exchanged((OffsetCommits, "add", _add_first)),
         aim=aimed(features=("resets",)),
     ),
     "files-early": Mended(
-        text="files of the log are deleted before a snapshot covers them",
+        text="log segments are deleted before a snapshot covers them",
         surroundings=exchanged(
             (Snapshotter, "covering", _cover_nothing),
             (CommitLog, "release_front", _release_all),
         ),
     ),
     "wall-clock-ages": Mended(
-        text="messages get old by the leader's wall clock",
+        text="message age is measured with the leader's wall clock",
         surroundings=exchanged((GroupClock, "now_ms", _read_wall)),
         aim=aimed(weights={"wrong-days": 1.0, "kill-leader": 1.0}, **FORGETFUL),
     ),
     "unread-queue-goes": Mended(
-        text="a topic loses queues that a group has not consumed",
+        text="queues are removed before a consumer group has consumed them",
         surroundings=exchanged((TopicChanges, "_is_consumed", lambda *_: True)),
         aim=aimed(features=("topics",)),
     ),
     "send-early": Mended(
-        text="a send is answered before it is replicated",
+        text="a send is acknowledged before it is replicated",
         surroundings=exchanged((Appender, "_propose", _answer_when_proposed)),
         aim=aimed(weights={"power-majority": 1.0}),
     ),
     "recall-early": Mended(
-        text="a recall is answered before it is replicated",
+        text="a recall is acknowledged before it is replicated",
         surroundings=exchanged((TimerDelivery, "cancel", _cancel_early)),
         aim=aimed(weights={"power-majority": 1.0}, features=("delays",), rate=1.0),
     ),

@@ -1,4 +1,4 @@
-"""Connections: two ordered byte streams and their ends, the transports of the code under test."""
+"""Simulated TCP connections: two ordered byte streams and their asyncio transports."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ class Pipe:
         self.traffic = network.traffic.setdefault(pair, [0, 0])
         self.queue: deque[tuple[float, bytes]] = deque()
         self.arrival = 0.0
-        self.unread = 0  # bytes sent and not consumed on the other side
+        self.unread = 0  # bytes sent but not yet consumed by the peer
         self.is_stuck = False
         self.stuck_at = 0.0
         self.timer_set = False
 
     def push(self, data: bytes) -> None:
-        """Sends bytes, FIN or RST."""
+        """Send data, FIN or RST."""
         network, link = self.network, self.link
         now = network.loop._now
         delay = network.latency(link)
@@ -69,7 +69,7 @@ class Pipe:
                 self._stick()
             return
         if self.reverse.is_cut and self.queue:
-            self._stick(delivering=True)  # it arrives, but no acknowledgement comes back
+            self._stick(delivering=True)  # the data arrives, but the TCP ACK is lost
         now = network.loop._now
         chunk: list[bytes] = []
         queue = self.queue
@@ -81,7 +81,7 @@ class Pipe:
                     chunk = []
                 target.receive(data)
             elif len(data) > 1 and network.random.random() < network.split_chance:
-                # A stream has no message boundaries; make the receiver notice.
+                # Split the write, since TCP does not preserve message boundaries.
                 at = network.random.randrange(1, len(data))
                 chunk.append(data[:at])
                 target.receive(b"".join(chunk))
@@ -110,7 +110,7 @@ class Pipe:
             self.source.lose(TimeoutError("ETIMEDOUT (simulated)"))
 
     def hurry(self) -> None:
-        """The link is fast again: what waits for its turn arrives now."""
+        """Deliver the data queued behind a rate limit immediately."""
         network = self.network
         now = network.loop._now
         self.queue = deque((min(at, now), data) for at, data in self.queue)
@@ -119,7 +119,7 @@ class Pipe:
             network.after(0.0, self._fire)
 
     def healed(self, delay_s: float) -> None:
-        """Lets what waited arrive after a while."""
+        """Resume delivery after `delay_s`."""
         self.stuck_at = 0.0
         if not self.is_stuck:
             return
@@ -135,7 +135,7 @@ class Pipe:
 
 
 class _Socket:
-    """Takes the one socket option that matters here, and has a number as every open file."""
+    """A socket stub that supports only `fileno` and TCP_USER_TIMEOUT."""
 
     family = socket.AF_INET
 
@@ -143,17 +143,17 @@ class _Socket:
         self._endpoint = endpoint
 
     def fileno(self) -> int:
-        """Returns a descriptor that is never among a process's last ones."""
+        """Return a low descriptor number, far from the process limit."""
         return 3
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
-        """Notes the TCP user timeout, in ms."""
+        """Record TCP_USER_TIMEOUT (in milliseconds) and ignore other options."""
         if level == socket.IPPROTO_TCP and option == getattr(socket, "TCP_USER_TIMEOUT", -1):
             self._endpoint.user_timeout_s = value / 1000
 
 
 class Endpoint(asyncio.Transport):
-    """One end of a connection; what the code under test gets as its transport."""
+    """One end of a connection, used as the transport by the code under test."""
 
     out: Pipe
     peer: Endpoint
@@ -178,7 +178,7 @@ class Endpoint(asyncio.Transport):
         self._remote = remote
         self._closing = False
         self._eof_sent = False
-        self._gone = False  # the process is dead
+        self._gone = False  # the owning process is dead
         self._inbox: deque[bytes] = deque()
         self._reading = True
         self._high = 64 * 1024
@@ -188,7 +188,7 @@ class Endpoint(asyncio.Transport):
     # --- asyncio.Transport -------------------------------------------------------------------
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Returns addresses and a stand-in for the socket."""
+        """Return an address or the socket stub."""
         if name == "peername":
             return self._remote
         if name == "sockname":
@@ -196,32 +196,32 @@ class Endpoint(asyncio.Transport):
         return _Socket(self) if name == "socket" else default
 
     def is_closing(self) -> bool:
-        """Whether nothing can be written any more."""
+        """Return whether the transport is closing or lost."""
         return self._closing or self.is_lost
 
     def write(self, data: Any) -> None:
-        """Sends bytes."""
+        """Send data."""
         if self._closing or self.is_lost or self._gone or not data:
             return
         self.out.push(bytes(data))
         self._check_high_water()
 
     def writelines(self, list_of_data: Any) -> None:
-        """Sends several buffers."""
+        """Send several buffers as one write."""
         self.write(b"".join(list_of_data))
 
     def write_eof(self) -> None:
-        """Ends our direction."""
+        """Close the write side."""
         if not self._eof_sent and not self.is_lost and not self._gone:
             self._eof_sent = True
             self.out.push(FIN)
 
     def can_write_eof(self) -> bool:
-        """Yes."""
+        """Return True."""
         return True
 
     def close(self) -> None:
-        """Sends what was accepted, then ends."""
+        """Close the connection after the data already written."""
         if self._closing or self.is_lost:
             return
         self._closing = True
@@ -229,7 +229,7 @@ class Endpoint(asyncio.Transport):
         self._schedule_lost(None)
 
     def abort(self) -> None:
-        """Ends now."""
+        """Reset the connection."""
         if self.is_lost or self._gone:
             return
         self._closing = True
@@ -237,44 +237,44 @@ class Endpoint(asyncio.Transport):
         self._schedule_lost(None)
 
     def get_write_buffer_size(self) -> int:
-        """Bytes that neither peer nor network has taken."""
+        """Return the number of unread bytes that exceed the kernel buffer."""
         return max(0, self.out.unread - KERNEL_BUFFER_BYTES)
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        """Returns low and high water."""
+        """Return the low and high watermarks."""
         return self._low, self._high
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Sets when the protocol is told to pause."""
+        """Set the watermarks for write flow control."""
         self._high = 64 * 1024 if high is None else high
         self._low = self._high // 4 if low is None else low
 
     def pause_reading(self) -> None:
-        """Takes nothing more."""
+        """Stop passing data to the protocol."""
         self._reading = False
 
     def resume_reading(self) -> None:
-        """Takes what waits."""
+        """Resume passing data to the protocol."""
         if not self._reading:
             self._reading = True
             self.network.loop.call_soon(self.flush_inbox, context=self.context)
 
     def is_reading(self) -> bool:
-        """Whether bytes are taken."""
+        """Return whether data is passed to the protocol."""
         return self._reading
 
     def set_protocol(self, protocol: Any) -> None:
-        """Gives the connection another protocol."""
+        """Replace the protocol."""
         self.protocol = protocol
 
     def get_protocol(self) -> Any:
-        """Returns the protocol."""
+        """Return the protocol."""
         return self.protocol
 
-    # --- the network's side ------------------------------------------------------------------
+    # --- called by the network ---
 
     def open_with(self, factory: Callable[[], Any]) -> None:
-        """Creates the accepting side's protocol, in its own process."""
+        """Create the accepting side's protocol in the context of its process."""
 
         def accept() -> None:
             if self.is_lost or self._gone:
@@ -286,7 +286,7 @@ class Endpoint(asyncio.Transport):
         self.network.loop.call_soon(accept, context=self.context)
 
     def receive(self, data: bytes) -> None:
-        """Takes what arrived."""
+        """Handle incoming data, FIN or RST."""
         self.network.delivered += 1
         if self._gone or self.is_lost or not self.process.is_alive:
             if data is not RST and data is not FIN and not self.peer.is_lost:
@@ -302,7 +302,7 @@ class Endpoint(asyncio.Transport):
             self.context.run(self.flush_inbox)
 
     def flush_inbox(self) -> None:
-        """Hands what arrived to the protocol."""
+        """Pass the buffered input to the protocol."""
         inbox = self._inbox
         while inbox and self._reading and not self.is_lost and self.protocol is not None:
             data = inbox.popleft()
@@ -342,20 +342,20 @@ class Endpoint(asyncio.Transport):
             self.close()
 
     def lose(self, error: Exception | None) -> None:
-        """The connection is gone on this side; the other is told if it can be reached."""
+        """Drop the connection locally and send RST to the peer."""
         if self.is_lost or self._gone:
             return
         self.out.push(RST)
         self.lose_soon(error)
 
     def lose_soon(self, error: Exception | None) -> None:
-        """The connection is gone on this side."""
+        """Drop the connection locally without notifying the peer."""
         if self.is_lost or self._gone:
             return
         self._schedule_lost(error)
 
     def vanish(self, *, told: bool) -> None:
-        """The process is dead; its kernel says so, or nothing does."""
+        """Mark the process as dead and optionally send RST or FIN, as its kernel would."""
         if self.is_lost or self._gone:
             return
         self._gone = True

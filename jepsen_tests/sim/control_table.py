@@ -1,10 +1,10 @@
-"""Runs the positive controls and writes their table into `controls.md` beside this file.
+"""Runner for the positive controls and generator of the table in `controls.md`.
 
     python -m jepsen_tests.sim.control_table [--jobs 2] [--write] [NAME...]
 
-Each control is run on seeds 0, 1, 2, ... of the same mix of faults that everything else is run on,
-until one of them is found guilty; that seed must be valid without the planted fault. Exit code 1 if
-one is not, within `SEEDS_MAX` seeds.
+Each control runs on seeds 0, 1, 2, ... with the regular fault mix until a seed reports a violation.
+That seed must be valid without the planted fault. The exit code is 1 if a control is not detected
+within `SEEDS_MAX` seeds.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ HEAD = "| control | planted | found by | seeds | CPU s |\n| --- | --- | --- | --
 
 @dataclass(frozen=True)
 class Finding:
-    """What it took to find one control guilty."""
+    """The seed, violated rules and CPU time with which a control was detected."""
 
     name: str
-    seed: int | None  # None: survived
+    seed: int | None  # None if not detected
     rules: tuple[str, ...]
     cpu_s: float
 
     def row(self) -> str:
-        """Returns the control's row."""
+        """Return the control's table row."""
         found = ", ".join(self.rules) if self.seed is not None else "**not found**"
         limit = SEEDS_MAX[CONTROLS[self.name].layer]
         seeds = limit if self.seed is None else self.seed + 1
@@ -44,7 +44,7 @@ class Finding:
 
 
 def find(name: str) -> Finding:
-    """Runs one control until it is found guilty."""
+    """Run successive seeds until the planted fault is detected."""
     cpu_s = 0.0
     layer = CONTROLS[name].layer
     for seed in range(SEEDS_MAX[layer]):
@@ -53,44 +53,44 @@ def find(name: str) -> Finding:
         if not result.is_valid:
             healthy = run_seed(Job(layer=layer, control=name, is_planted=False), seed)
             if not healthy.is_valid:
-                raise RuntimeError(f"seed {seed} is violated without {name}, too")
+                raise RuntimeError(f"seed {seed} also fails without the planted fault {name}")
             rules = dict.fromkeys(found.rule for found in result.violations)
             return Finding(name, seed, tuple(rules), cpu_s)
     return Finding(name, None, (), cpu_s)
 
 
 def _rows() -> dict[str, list[str]]:
-    """Returns the cells of the written table by control."""
+    """Return the cells of the stored table by control name."""
     rows = TABLE.read_text(encoding="utf-8").partition(HEAD)[2].splitlines()
     cells = [[cell.strip() for cell in row.strip("|").split("|")] for row in rows]
     return {row[0]: row for row in cells}
 
 
 def stated() -> dict[str, tuple[int, float]]:
-    """Returns what the table says: for each control its seeds and the processor time, in s."""
+    """Return the recorded seed count and CPU seconds of each control."""
     return {name: (int(row[3]), float(row[4])) for name, row in _rows().items()}
 
 
 def table(findings: list[Finding]) -> str:
-    """Returns the table; what was not run now stays as it was."""
+    """Return the table, keeping the stored rows of controls that were not run."""
     rows = {name: f"| {' | '.join(cells)} |" for name, cells in _rows().items()}
     rows.update({finding.name: finding.row() for finding in findings})
     return HEAD + "".join(rows[name] + "\n" for name in CONTROLS if name in rows)
 
 
 def main() -> int:
-    """Runs them all."""
+    """Run the selected controls and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME")
     parser.add_argument("--jobs", type=int, default=1)
-    parser.add_argument("--write", action="store_true", help="put the table into controls.md")
+    parser.add_argument("--write", action="store_true", help="write the table to controls.md")
     arguments = parser.parse_args()
     names = arguments.names or list(CONTROLS)
     findings = []
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(arguments.jobs, mp_context=context) as pool:
         for finding in pool.map(find, names):
-            print(finding.row(), flush=True)  # noqa: T201 - what was asked for
+            print(finding.row(), flush=True)  # noqa: T201 - command output
             findings.append(finding)
     if arguments.write:
         before = TABLE.read_text(encoding="utf-8").partition(HEAD)[0]

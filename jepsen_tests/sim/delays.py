@@ -1,6 +1,7 @@
-"""Messages that must not come before their time, nor be lost; some are taken back before it.
+"""Workload of delayed messages, which must be neither early nor lost.
 
-Rule D6: what was recalled comes never. D1: what was too late to recall comes.
+Some messages are recalled. A recalled message is never delivered (D6). A message whose recall came
+too late is delivered (D1).
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ RECALLED_SHARE = 0.4
 
 
 class Delays(Feature):
-    """Producers of delayed messages, who change their minds about some.
+    """Producers that send delayed messages and recall some of them.
 
-    A delay counts by the clock of the leader. Where clocks jump a message may come at any time, or
-    in days: then it is only demanded that none comes twice, or after its recall.
+    Delays use the leader's clock. If clocks jump, a message may arrive at any time, even days
+    later. The only requirements then are no duplicates and no delivery after a recall.
     """
 
     topics = (DELAYS,)
@@ -35,7 +36,7 @@ class Delays(Feature):
         self._recalls: list[asyncio.Task[None]] = []
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
-        """One process a client."""
+        """Return one producer per client."""
         everyone = self.clients.clients
         return [(client, self._run(client, until)) for client in everyone]
 
@@ -50,7 +51,7 @@ class Delays(Feature):
                 process, sequence = self.clients.process(), 0
 
     async def _send(self, client: Client, process: int, value: int, random: Random) -> bool:
-        """Sends one message; returns whether it is stored."""
+        """Send one message and return whether it was acknowledged."""
         delay_ms = random.choice((300, 1_000, 4_000))
         record = Send(
             process=process,
@@ -97,7 +98,7 @@ class Delays(Feature):
         )
 
     async def settle(self) -> None:
-        """Waits until everything is due."""
+        """Wait for pending recalls and until all messages are due."""
         if self._recalls:
             await asyncio.wait(self._recalls)
         await self.wait_due()

@@ -1,8 +1,8 @@
-"""What must not matter to a run: how fast it really is, where objects lie, who asks the machine.
+"""Checks that a run is independent of real time, memory layout and the real host.
 
-A run under `disturbed` is slow at random moments and has another layout of memory; its digest must
-be the one of an undisturbed run. `tripwires` notes every place in the product that asks the machine
-for time, chance, free space or a thread, where a simulated run must ask what was handed in.
+`disturbed` adds random real delays and changes the memory layout; the run's digest must not change.
+`tripwires` records production code that uses the real clock, randomness, disk statistics or threads
+instead of its injected dependencies.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ KEPT_MAX = 2_000
 
 @contextmanager
 def _wrapped(owner: Any, name: str, before: Callable[[], None]) -> Iterator[None]:
-    """Calls something before each call of a function, for the time of the block."""
+    """Call `before` ahead of each call of a function while the context is active."""
     function = getattr(owner, name)
 
     def call(*arguments: Any, **settings: Any) -> Any:
@@ -77,7 +77,7 @@ def _wrapped(owner: Any, name: str, before: Callable[[], None]) -> Iterator[None
 
 @contextmanager
 def disturbed() -> Iterator[None]:
-    """Makes turns of the loop and operations of disks take real time, and memory move."""
+    """Add real delays to loop iterations and disk operations, and churn the heap."""
     random, sleep = Random(), time.sleep
     kept: list[object] = []
 
@@ -103,7 +103,7 @@ def disturbed() -> Iterator[None]:
 
 @contextmanager
 def tripwires() -> Iterator[list[str]]:
-    """Gives a list that grows by who in the product asks the machine for what."""
+    """Yield a list that collects the nondeterministic calls of production code."""
     tripped: list[str] = []
 
     def wire(what: str) -> Callable[[], None]:
@@ -123,7 +123,7 @@ def tripwires() -> Iterator[list[str]]:
 
 
 def _asking(frame: FrameType | None) -> str:
-    """Returns which line of the product it was; nothing if our own code is nearer."""
+    """Return the nearest production call site, or "" if the harness made the call."""
     while frame is not None:
         path = Path(frame.f_code.co_filename)
         if path.is_relative_to(REPOSITORY):

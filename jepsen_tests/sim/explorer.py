@@ -1,4 +1,4 @@
-"""Runs many seeds, each in a process whose hashes are fixed, and gathers what they found."""
+"""Runner for many seeds, in worker processes with a fixed hash seed."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from jepsen_tests.sim.controls import CONTROLS
 from jepsen_tests.sim.plan import make_plan, plan_for
 from jepsen_tests.sim.scenario import Layer, Result, Settings, run_plan
 
-# Chunks and seeds in each on their way to the workers: enough to keep them busy, few enough to
-# stop soon.
+# Seeds per chunk, and chunks in flight per worker: enough to keep the workers busy, yet few enough
+# to stop quickly.
 CHUNK = 2
 AHEAD = 2
 _ENVIRONMENT = {
-    "PYTHONHASHSEED": "0",  # so that sets have one order
-    # glibc keeps what one run frees for the next, which spares thousands of page faults.
+    "PYTHONHASHSEED": "0",  # makes set iteration order deterministic
+    # Make glibc keep freed memory for the next run, saving thousands of page faults.
     "MALLOC_TRIM_THRESHOLD_": str(256 << 20),
     "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
 }
@@ -33,7 +33,7 @@ _ENVIRONMENT = {
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """What to run."""
+    """A range of seeds and the options to run them with."""
 
     first: int = 0
     seeds: int = 100
@@ -41,13 +41,13 @@ class Job:
     replicas: int | None = None
     seconds: float | None = None
     jobs: int = 1
-    out: Path | None = None  # violating runs leave history and trace here
+    out: Path | None = None  # directory for the history and trace of failing runs
     control: str | None = None
-    is_planted: bool = True  # else the control's runs, but without its fault
+    is_planted: bool = True  # False runs the control's plans without its fault
     stop_at_violation: bool = False
 
     def replay_command(self, seed: int) -> str:
-        """Returns what a person types to see one of the seeds again."""
+        """Return the command line that replays a seed."""
         words = ["dledger jepsen sim --layer", self.layer, "--first", str(seed)]
         if self.replicas is not None:
             words += ["--replicas", str(self.replicas)]
@@ -60,7 +60,7 @@ class Job:
 
 @dataclass(kw_only=True)
 class Summary:
-    """What all seeds together came to."""
+    """Totals over all seeds of a job."""
 
     seeds: int = 0
     virtual_s: float = 0.0
@@ -78,7 +78,7 @@ class Summary:
     violating: list[Result] = field(default_factory=list)
 
     def add(self, result: Result) -> None:
-        """Counts one run."""
+        """Add the result of one run."""
         self.seeds += 1
         self.virtual_s += result.virtual_s
         self.cpu_s += result.real_s
@@ -96,7 +96,7 @@ class Summary:
             self.violating.append(result)
 
     def to_dict(self, job: Job) -> dict[str, Any]:
-        """Returns the summary for programs."""
+        """Return the summary as a JSON-compatible dict."""
         return {
             "seeds": self.seeds,
             "violatingSeeds": len(self.violating),
@@ -130,7 +130,7 @@ class Summary:
 
 
 class Interrupted(Exception):
-    """Somebody ended the exploration. `summary` tells what was done until then."""
+    """A signal stopped the exploration; `summary` has the partial results."""
 
     def __init__(self, summary: Summary) -> None:
         super().__init__(f"interrupted after {summary.seeds} seeds")
@@ -138,12 +138,12 @@ class Interrupted(Exception):
 
 
 def explore(job: Job, on_result: Callable[[Result], None] | None = None) -> Summary:
-    """Runs seeds `first` to `first + seeds - 1` in `jobs` processes.
+    """Run seeds `first` to `first + seeds - 1` in `jobs` processes.
 
-    SIGINT and SIGTERM end it soon and in order: no process is left, and what was found is told.
+    SIGINT and SIGTERM cancel the pending seeds and shut down all workers.
 
     Raises:
-        Interrupted: It was ended from outside.
+        Interrupted: A signal was received. The exception carries the partial results.
     """
     summary = Summary()
     begin = time.monotonic()
@@ -158,7 +158,7 @@ def explore(job: Job, on_result: Callable[[Result], None] | None = None) -> Summ
         while True:
             try:
                 while len(pending) < wanted and (start := next(starts, None)) is not None:
-                    with _for_workers(), _deaf_children():  # they start at the first submissions
+                    with _for_workers(), _deaf_children():  # workers start on submit
                         pending.add(pool.submit(run_seeds, job, start, min(start + CHUNK, end)))
                 if not pending:
                     break
@@ -181,11 +181,11 @@ def explore(job: Job, on_result: Callable[[Result], None] | None = None) -> Summ
 
 @contextmanager
 def _deaf_children() -> Iterator[None]:
-    """Children started here never hear SIGINT, not even while they load their code.
+    """Block SIGINT in child processes started in this context, even during startup.
 
-    The terminal sends it to every process; only the one that gave the work decides.
+    The terminal signals the whole process group, but only the parent should react.
     """
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # which they inherit
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # inherited
     try:
         yield
     finally:
@@ -203,7 +203,7 @@ def _take(
 
 @contextmanager
 def _terminable() -> Iterator[None]:
-    """SIGTERM ends the exploration as SIGINT does, where signals can be handled."""
+    """Treat SIGTERM like SIGINT. No effect outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -219,7 +219,7 @@ def _terminable() -> Iterator[None]:
 
 
 def run_seeds(job: Job, start: int, stop: int) -> list[Result]:
-    """Runs some seeds, in a worker."""
+    """Run a range of seeds in a worker."""
     results = []
     for seed in range(start, stop):
         result = run_seed(job, seed)
@@ -233,7 +233,7 @@ def run_seeds(job: Job, start: int, stop: int) -> list[Result]:
 
 
 def run_seed(job: Job, seed: int, write_trace: Callable[[str], None] | None = None) -> Result:
-    """Runs one seed."""
+    """Run one seed."""
     settings = Settings(layer=job.layer, write_trace=write_trace)
     if job.control is not None and job.is_planted:
         CONTROLS[job.control].plant(settings)
@@ -242,13 +242,13 @@ def run_seed(job: Job, seed: int, write_trace: Callable[[str], None] | None = No
         plan, replicas=job.replicas or plan.replicas, seconds=job.seconds or plan.seconds
     )
     if job.control is not None:
-        # What finds them is stated for these plans.
+        # controls.md is measured on plans without membership changes.
         plan = CONTROLS[job.control].aim(replace(plan, changes_gap_s=0.0))
     return run_plan(plan, settings)
 
 
 def replay(job: Job, seed: int) -> Result:
-    """Runs one seed again, in a fresh process, and prints its trace there."""
+    """Replay a seed in a fresh process, which prints the trace."""
     with _for_workers():
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(1, mp_context=context) as pool:
@@ -262,11 +262,11 @@ def _replay(job: Job, seed: int) -> Result:
 
 
 def _print(line: str) -> None:
-    print(line, flush=True)  # noqa: T201 - the trace is what was asked for
+    print(line, flush=True)  # noqa: T201 - command output
 
 
 def save(job: Job, result: Result) -> None:
-    """Writes history and trace of a violating run."""
+    """Write the history and trace of a failing run."""
     if job.out is None:
         return
     folder = job.out / f"{job.layer}-seed-{result.seed}"
@@ -285,7 +285,7 @@ def _write(file: Any, line: str) -> None:
 
 @contextmanager
 def _for_workers() -> Iterator[None]:
-    """Children started here have `_ENVIRONMENT`."""
+    """Set `_ENVIRONMENT` for child processes started in this context."""
     before = {name: os.environ.get(name) for name in _ENVIRONMENT}
     os.environ.update(_ENVIRONMENT)
     try:

@@ -1,4 +1,7 @@
-"""Orders faults at random times against random targets, as a plan says."""
+"""The nemesis, which injects a plan's faults at random times and targets.
+
+A fault named "a-b" in a plan is implemented by the method `_a_b`.
+"""
 
 from __future__ import annotations
 
@@ -19,44 +22,44 @@ if TYPE_CHECKING:
     from jepsen_tests.sim.world import World
 
 
-STRANGER = "a stranger has its port"  # why a replica is refused
+STRANGER = "another service occupies its port"  # value of `Host.refused`
 
 
 class _TimeIsOverError(Exception):
-    """The time of faults is over; a schedule ends where it is."""
+    """The fault phase has ended, which aborts the running fault schedule."""
 
 
 def serves(host: Host) -> bool:
-    """Whether a host's process can be asked for something."""
+    """Return whether a host has a running, unpaused Raft node."""
     return host.is_running and not host.is_paused and host.app.node is not None
 
 
 def _installs(host: Host) -> bool:
-    """Whether a replica is installing a snapshot right now."""
+    """Return whether a replica is currently installing a snapshot."""
     incoming = host.app.node._engine._incoming if serves(host) else None
     return incoming is not None and incoming.installing
 
 
 class Stranger(asyncio.Protocol):
-    """Greets with more than any replica would say."""
+    """A foreign service that sends more data than any Raft handshake contains."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Talks at once."""
+        """Send HTTP error responses immediately."""
         cast("asyncio.Transport", transport).write(b"HTTP/1.1 400 Bad Request\r\n" * 400)
 
 
 class Chaos(MachineFaults):
-    """The one task that breaks things, and mends some of them again."""
+    """The task that injects faults and heals some of them."""
 
     def __init__(self, world: World, random: Random) -> None:
         self._world = world
         self._random = random
         self._until = 0.0
         self._schedule: asyncio.Task[None] | None = None
-        self._is_quiet = False  # a schedule needs the others to be well
+        self._is_quiet = False  # a schedule has suspended the other faults
 
     async def run(self, until: float) -> None:
-        """Breaks things until then."""
+        """Inject faults until the virtual time `until`."""
         self._until = until
         random, plan = self._random, self._world.plan
         kinds = sorted(plan.weights)
@@ -69,7 +72,7 @@ class Chaos(MachineFaults):
                 self.apply(random.choices(kinds, weights)[0])
 
     def apply(self, kind: str, victim: str | None = None) -> None:
-        """Orders one fault of a kind; picks who suffers unless told."""
+        """Inject one fault, choosing the target host unless `victim` is given."""
         leading = kind.endswith("-leader")
         host = self._world.hosts[victim] if victim else self._pick(leading=leading)
         if host is None:
@@ -99,7 +102,7 @@ class Chaos(MachineFaults):
             self._world.restart_later(host, self._random.choice((0.1, 0.5, 3.0)))
 
     def _bad_start(self, host: Host) -> None:
-        """A machine has lost power, and its process dies while it starts."""
+        """Cut a host's power, then crash its process during startup."""
         if host.is_on and not host.refused:
             operations = self._random.randrange(1, 25)
             self._fault("bad-start", f"{host.name} at operation {operations}", until=host.name)
@@ -115,7 +118,7 @@ class Chaos(MachineFaults):
             self._world.restart_later(host, self._random.choice((0.1, 0.5, 3.0)))
 
     def _power_majority(self, host: Host) -> None:
-        """Most machines, the leader among them, lose power right after an acknowledgement."""
+        """Cut power to a majority, including the leader, after the next acknowledgement."""
         self._fault("power-majority", "after the next acknowledgement")
         world = self._world
         seconds = [self._random.choice((0.1, 0.5, 3.0)) for _ in world.hosts]
@@ -142,7 +145,7 @@ class Chaos(MachineFaults):
             self._world.loop.call_later(seconds, process.resume)
 
     def _hold_up(self, host: Host) -> None:
-        """A process stands still between two readings of its clock, in the middle of a step."""
+        """Stall a process inside a callback, between two clock readings."""
         if host.is_running and not host.is_paused:
             readings = self._random.choice((1, 2, 3, 5, 9, 30))
             seconds = self._random.choice((0.1, 0.5, 1.0, 3.0))
@@ -158,7 +161,7 @@ class Chaos(MachineFaults):
         self._world.crash_at(host, operations, power=power)
 
     def _edited_replicas(self, host: Host) -> None:
-        """Somebody edits `[[replicas]]` of one machine, and starts its process again."""
+        """Remove peers from one host's `[[replicas]]` and restart its process."""
         others = [name for name in self._names() if name != host.name]
         host.edited = sorted([host.name, *self._random.sample(others, len(others) // 2)])
         self._fault("edited-replicas", f"{host.name}: {host.edited}")
@@ -166,7 +169,7 @@ class Chaos(MachineFaults):
         self._world.restart_later(host, 0.1)
 
     def _nap(self, _host: Host) -> None:
-        """One follower stands still for a while, in the middle of a step or between two."""
+        """Pause one follower, either inside a callback or between callbacks."""
         leader, hosts = self._world.leader(), list(self._world.hosts.values())
         if leader is None or any(host.is_paused or host.clock.before_reading for host in hosts):
             return
@@ -177,7 +180,7 @@ class Chaos(MachineFaults):
             self._hold_up(host)
 
     def _stranger(self, host: Host) -> None:
-        """While a replica is away, something else has its port, and has much to say."""
+        """Kill a replica and let a foreign service occupy its Raft port for a while."""
         world = self._world
         if host.refused:
             return
@@ -191,7 +194,7 @@ class Chaos(MachineFaults):
         host.stranger = stranger
 
         def leave() -> None:
-            if host.stranger is stranger:  # nobody has sent it away
+            if host.stranger is stranger:  # not evicted yet
                 world.evict(host)
                 if host.refused == STRANGER:
                     host.refused = None
@@ -200,7 +203,7 @@ class Chaos(MachineFaults):
         world.network.after(self._random.choice((0.3, 1.5)), leave)
 
     def _power_follower(self, _host: Host) -> None:
-        """One follower loses power, while all others are well."""
+        """Cut power to one follower, provided that all followers are up to date."""
         world = self._world
         leader = world.leader()
         if leader is None:
@@ -216,7 +219,7 @@ class Chaos(MachineFaults):
         return list(self._world.hosts)
 
     def _everyone(self) -> list[str]:
-        """All machines, those of clients and nameservers too."""
+        """Return the names of all machines, including clients and nameservers."""
         return list(self._world.network.machines)
 
     def _cut_between(self, one: list[str], other: list[str]) -> None:
@@ -289,9 +292,10 @@ class Chaos(MachineFaults):
         self._fault("reset", f"{host.name} - {other}: {count} connection ends")
 
     def _sever(self, host: Host) -> None:
-        """A leader's connections with all replicas are reset, and no new one can be made.
+        """Reset the leader's connections to all replicas and block new connections.
 
-        The others take its process for dead and elect another one before its next heartbeat.
+        The followers assume that the leader has crashed and elect a successor before its next
+        heartbeat.
         """
         leader = self._world.leader() or host
         self._fault("sever", leader.name, until=LINKS)
@@ -328,22 +332,22 @@ class Chaos(MachineFaults):
                 self._fault("flood", f"{leader.name} {count}")
                 self._world.flood(leader, count)
 
-    # --- schedules ---------------------------------------------------------------------------
+    # --- fault schedules ---
 
     def _pile_up(self, _host: Host) -> None:
-        """A leader is cut off with a long tail that nobody wants; the others go on, and compact."""
+        """Isolate a leader with a long uncommitted tail; the rest proceed and compact."""
         self._begin(self._pile_up_steps())
 
     def _return(self, _host: Host) -> None:
-        """A deposed leader leads again, while what it was told before still arrives."""
+        """Re-elect a deposed leader while responses from its old term are in flight."""
         self._begin(self._return_steps())
 
     def _doubt(self, _host: Host) -> None:
-        """A replica does not know of its entries which are committed and which nobody wants."""
+        """Leave a replica with committed and conflicting entries it cannot tell apart."""
         self._begin(self._doubt_steps())
 
     def _relapse(self, _host: Host) -> None:
-        """A leader dies while a follower installs its snapshot, leads again, and is cut off."""
+        """Kill a leader during a snapshot installation, then re-elect and isolate it."""
 
         async def alone() -> None:
             self._is_quiet = True
@@ -355,11 +359,11 @@ class Chaos(MachineFaults):
         self._begin(alone())
 
     def _absence(self, _host: Host) -> None:
-        """A replica is away for longer than messages are kept, and is disturbed on its return."""
+        """Take a replica offline beyond the retention time and disrupt its catch-up."""
         self._begin(self._absence_steps())
 
     def _begin(self, steps: Coroutine[Any, Any, None]) -> None:
-        """Runs a schedule, one at a time."""
+        """Start a fault schedule unless another is running."""
         if self._schedule is None or self._schedule.done():
             self._schedule = asyncio.ensure_future(self._follow(steps))
         else:
@@ -370,17 +374,21 @@ class Chaos(MachineFaults):
             await steps
 
     async def _beats(self, low: float, high: float) -> None:
-        """Waits for some heartbeats of the leader's."""
+        """Sleep for a random number of heartbeat intervals."""
         await self._seconds(self._random.uniform(low, high) * self._world.plan.heartbeat_ms / 1000)
 
     async def _seconds(self, seconds: float) -> None:
-        """Waits; the only way to do so in a schedule, for nobody mends what it breaks too late."""
+        """Sleep, then abort the schedule if the fault phase has ended.
+
+        Schedules must not sleep in any other way: a fault injected after the final heal would never
+        be healed.
+        """
         await asyncio.sleep(seconds)
         if self._world.loop.time() >= self._until:
             raise _TimeIsOverError
 
     def _with_friend(self) -> tuple[Host, str, list[str]] | None:
-        """Returns the leader, a follower, and the other replicas."""
+        """Return the leader, a random follower and the remaining replicas."""
         leader = self._world.leader()
         if leader is None:
             return None
@@ -426,10 +434,10 @@ class Chaos(MachineFaults):
         self._cut_between([leader.name, friend], others)
         world.flood(leader, random.choice((20, 60)))
         await self._beats(8.0, 10.0)
-        # The others have a leader; its entries replace the tail of the first one.
+        # The majority has a new leader, whose entries replace the old leader's tail.
         world.heal_links()
         await self._beats(0.5, 2.0)
-        # Only the first one can win now.
+        # Partition the replicas so that only the old leader can win an election.
         second = world.leader()
         if second is None or second is leader:
             return
@@ -442,7 +450,7 @@ class Chaos(MachineFaults):
             await self._beats(1.0, 1.0)
             if leader in world.serving():
                 break
-        # What comes now reaches one other at most, until the late replies speak for the friend.
+        # New entries reach at most one follower; the delayed responses could fake a quorum.
         for name in [name for name in around if name != friend][1:]:
             world.network.cut(leader.name, name)
         world.flood(leader, random.choice((1, 10)))
@@ -458,13 +466,13 @@ class Chaos(MachineFaults):
             return
         tail = random.choice((20, 40))
         self._fault("doubt", f"{leader.name} with a tail of {tail}", until=LINKS)
-        # Everybody has these, but nobody's disk does: they are not committed yet.
+        # These entries reach every replica but no disk, so they are not yet committed.
         beat_s = world.plan.heartbeat_ms / 1000
         for host in world.hosts.values():
             host.disk.extra_sync_s = 4 * beat_s
         world.flood(leader, random.choice((15, 30)))
         await self._beats(1.0, 2.0)
-        # Nobody else gets these, nor does this one hear that the others were committed after all.
+        # The tail stays on the old leader, which never learns of the earlier commit.
         rest = [name for name in self._names() if name != leader.name]
         self._cut_between([leader.name], rest)
         world.flood(leader, tail)
@@ -475,11 +483,11 @@ class Chaos(MachineFaults):
         if new is not None and new is not leader:
             world.flood(new, 2 * tail)
             await self._beats(1.0, 3.0)
-            if random.random() < 0.5:  # then a snapshot has to tell
+            if random.random() < 0.5:  # forces repair by snapshot
                 for name in rest:
                     if serves(world.hosts[name]):
                         world.hosts[name].app.compact(0)
-        # What waits in the connections would tell it in order, the tail's end first.
+        # Drop buffered messages, which would reveal the conflict in order, from the tail's end.
         for name in rest:
             world.network.reset_connections(leader.name, name)
         self._fault("heal", "after a doubt")
@@ -496,12 +504,12 @@ class Chaos(MachineFaults):
         world.network.isolate(friend, self._names())
         await self._beats(0.0, 1.0)
         world.flood(leader, 160)
-        world.ask(leader, 200)  # so that it has counted further than it will in its next life
+        world.ask(leader, 200)  # advances the read round beyond that of the next incarnation
         await self._beats(5.0, 10.0)
         for name in (leader.name, *others):
             if serves(world.hosts[name]):
                 world.hosts[name].app.compact(0)
-        # What waits in its connections would do instead of a snapshot.
+        # Drop buffered appends, which would make the snapshot unnecessary.
         for name in (leader.name, *others):
             world.network.reset_connections(name, friend)
         world.heal_links()
@@ -517,14 +525,14 @@ class Chaos(MachineFaults):
                 break
             self._transfer(leader)
         await self._seconds(world.plan.install_s)
-        # What comes late has come. Who is cut off must know that it has to ask.
+        # Late responses have arrived. The isolated leader must still confirm its reads.
         self._fault("isolate", f"{leader.name} after a relapse", until=LINKS)
         world.network.isolate(leader.name, self._names())
         for _ in range(14):
             await self._beats(1.0, 1.0)
             new = world.leader()
             if new is not None and new is not leader:
-                world.flood(new, 3)  # clients that waited for the first one do not ask this one yet
+                world.flood(new, 3)  # clients of the old leader have not switched yet
         self._fault("heal", "after a relapse")
         world.heal_links()
 
@@ -534,7 +542,7 @@ class Chaos(MachineFaults):
         if leader is None:
             return
         host = random.choice([host for host in world.hosts.values() if host is not leader])
-        # What a replica remembers across a snapshot shows only if its process lives on.
+        # Stale in-memory state after a snapshot shows only if the process survives.
         deadly = 0.3 if "resets" in world.plan.features else 0.7
         is_dead = random.random() < deadly
         self._fault("absence", f"{host.name}, {is_dead=}", until=host.name if is_dead else LINKS)
@@ -547,23 +555,23 @@ class Chaos(MachineFaults):
         for _ in range(4):
             for other in world.serving()[:1]:
                 world.flood(other, 16)
-            # Until old messages are dropped, and nobody waits for this replica any longer.
+            # Wait until retention stops waiting for this replica and deletes messages.
             await self._seconds(0.6 * world.plan.retention_s + 0.2)
         self._is_quiet = False
         if random.random() < deadly:
-            # The way back takes some dozens of steps: files, marker, log, state.
+            # Catching up takes dozens of disk operations: files, marker, log and state.
             power = random.random() < 0.5 and world.plan.flush == "sync"
             world.crash_at(host, random.randrange(1, 150), power=power)
         world.start(host)
         if not is_dead:
-            # What waits in its connections would do instead of a snapshot.
+            # Drop buffered appends, which would make the snapshot unnecessary.
             for name in self._names():
                 if name != host.name:
                     world.network.reset_connections(name, host.name)
             self._fault("heal", "after an absence")
             world.heal_links()
         if "resets" in world.plan.features:
-            # What it knows from before, and what the snapshot has told it, shows when it leads.
+            # Make the replica leader to expose state left over from before the snapshot.
             for _ in range(40):
                 await self._beats(1.0, 1.0)
                 if world.leader() is host:

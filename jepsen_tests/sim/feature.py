@@ -1,4 +1,4 @@
-"""What the features of the broker layer's clients have in common."""
+"""Base class and helpers for the optional workloads of the broker layer."""
 
 from __future__ import annotations
 
@@ -16,81 +16,81 @@ from jepsen_tests.sim.world import World
 
 REST_S = 0.1
 DRAIN_S = 40.0
-_ARRIVING_S = 0.5  # for what a fault has held back, from when its connection goes on
+_ARRIVING_S = 0.5  # time for delayed data to arrive once its connection resumes
 _DELIVERY_S = 1.5
 
 
 def place(queue: MessageQueue) -> str:
-    """Returns the name of a queue in histories."""
+    """Return the name that identifies a queue in the history."""
     return queue_name(queue.topic, queue.broker_name, queue.queue_id)
 
 
 def body_of(value: int) -> bytes:
-    """Returns a short body."""
+    """Encode a value as a message body."""
     return value.to_bytes(8, "big")
 
 
 def value_of(body: bytes) -> int:
-    """Returns the number in a body."""
+    """Decode the value in a message body."""
     return int.from_bytes(body[:8], "big")
 
 
 class Feature:
-    """One thing that clients do during a run."""
+    """An optional client workload, selected by `Plan.features`."""
 
     topics: tuple[str, ...] = ()
 
     def __init__(self, clients: Clients) -> None:
         self.clients = clients
         self.world: World = clients.world
-        self._due_s = 0.0  # the last delayed message that was answered
-        self._late_s = 0.0  # the longest delay of one that may still be on its way
+        self._due_s = 0.0  # latest due time of a completed delayed send
+        self._late_s = 0.0  # longest delay of a send that may still be in flight
 
     async def start(self) -> None:
-        """Prepares it; in the context of no process."""
+        """Set up the workload. Runs outside any simulated process."""
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
-        """Returns what the clients do until then."""
+        """Return the (client, coroutine) pairs to run until `until`."""
         return []
 
     async def settle(self) -> None:
-        """Brings it to an end after everything was healed."""
+        """Finish the workload after all faults are healed."""
 
     @property
     def arrived_at(self) -> float:
-        """When all that was sent before links were cut has come, at the latest."""
+        """The time by which all data delayed by partitions has arrived."""
         return self.world.network.quiet_at + _ARRIVING_S
 
     def note_due(self, sent: Send) -> None:
-        """Takes note of a delayed message whose send has ended."""
+        """Record the due time of a completed delayed send."""
         delay_s = sent.delay_ms / 1000
         self._due_s = max(self._due_s, sent.ret / 1e9 + delay_s)
         if sent.status == "info":
             self._late_s = max(self._late_s, delay_s)
 
     async def wait_due(self) -> None:
-        """Waits until the messages noted are delivered."""
+        """Wait until the recorded delayed messages should have been delivered."""
         due_s = max(self._due_s, self.arrived_at + self._late_s)
         await asyncio.sleep(max(0.0, due_s - self.world.loop.time()) + _DELIVERY_S)
 
     def deadline(self) -> float:
-        """Returns until when everything has to come to its end.
+        """Return the time by which the workload must finish.
 
-        What is to come at a time comes later by as much as the clocks were put back, or as one
-        leader's runs behind another's.
+        The deadline is extended by the sum of all clock jumps, because timers fire late if a clock
+        moves back or a new leader's clock is behind.
         """
         return self.world.loop.time() + DRAIN_S + self.world.clocks_moved_s
 
     def random(self, name: object) -> Random:
-        """Returns the chance of a part."""
+        """Return a deterministic random generator for a named part of the workload."""
         return Random(f"{type(self).__name__}/{self.world.plan.seed}/{name}")
 
     def values_in(self, topic: str) -> set[int]:
-        """Returns the values that a topic holds or has held, as whoever leads has them."""
+        """Return a topic's values on the leader, including deleted values."""
         return self.dropped(topic).union(self.stored_in(topic))
 
     def stored_in(self, topic: str) -> list[int]:
-        """Returns the values that a topic holds, each as often as it does."""
+        """Return a topic's stored values on the leader, including duplicates."""
         leader = self.world.leader()
         config = None if leader is None else leader.app.broker.store.topic(topic)
         if leader is None or config is None:
@@ -106,6 +106,6 @@ class Feature:
         return found
 
     def dropped(self, topic: str) -> set[int]:
-        """Returns the values of a topic that retention or its deletion has dropped."""
+        """Return a topic's values that retention or topic deletion removed."""
         dropped: Dropped = self.world.dropped  # type: ignore[attr-defined]
         return dropped.values.get(topic, set())

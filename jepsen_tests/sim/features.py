@@ -1,7 +1,7 @@
-"""What clients of the broker layer do beside sending and reading: each seed has some of it.
+"""Optional workloads of the broker layer; each seed enables a subset.
 
-Every feature has topics of its own, so that each is judged by its own rules: committed offsets by
-M1 to M3, transactions by D5, delayed messages by D6, a consumer group by D1 to D3 and D7.
+Workloads use separate topics, so that each is checked by its own rules: committed offsets by M1 to
+M3, transactions by D5, delayed messages by D6, and a consumer group by D1 to D3 and D7.
 """
 
 from __future__ import annotations
@@ -49,16 +49,16 @@ TAKE_S = 0.1
 
 
 class Offsets(Feature):
-    """Each client commits ever larger offsets of a group of its own; another one looks."""
+    """Workload in which one client commits increasing offsets and another reads them."""
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
-        """Commits and looks."""
+        """Return a committer and a reader for each client's consumer group."""
         everyone = self.clients.clients
         pairs = []
         for number, client in enumerate(everyone):
             other = everyone[(number + 1) % len(everyone)]
             group = f"sim-offsets-{number}"
-            # It consumes nothing, so that what it commits says nothing about messages.
+            # This group consumes nothing, so its offsets imply nothing about deliveries.
             self.world.history.append(Group(group=group, topics=[], tags=["none"]))
             pairs.append((client, self._run(client, group, until, commits=True)))
             pairs.append((other, self._run(other, group, until, commits=False)))
@@ -108,7 +108,7 @@ class Offsets(Feature):
             await consumer.commit(queue, offset)
             self.world.on_acknowledged()
         except DLedgerError as error:
-            # Made again until it is answered: an earlier attempt may be the one that worked.
+            # The client retries commits, so an earlier attempt may have succeeded.
             record.status, record.error = "info", str(error)
         record.ret = self.world.now_ns()
         self.world.history.append(record)
@@ -135,7 +135,7 @@ class Offsets(Feature):
 
 
 class Transactions(Feature):
-    """Half messages that are committed, rolled back, or left until the broker asks."""
+    """Workload of half messages that are committed, rolled back or left to check-back."""
 
     topics = (TRANSACTIONS,)
 
@@ -147,7 +147,7 @@ class Transactions(Feature):
             "sim-transactions",
             checker=self._check,
             nameserver=client.nameserver,
-            # A half message sent again may be there twice: see `docs/guarantees.md`.
+            # A retried half message may be stored twice; see `docs/guarantees.md`.
             config=replace(client.producer_config, retry_unknown=False),
             clock=client.clock,
             unique_keys=client.unique_keys,
@@ -155,15 +155,15 @@ class Transactions(Feature):
         self._asked = clients.process()
 
     async def start(self) -> None:
-        """Connects."""
+        """Start the producer."""
         await self._client.process.spawn(self._producer.start())
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
-        """Two processes of one producer."""
+        """Return two concurrent tasks that share the producer."""
         return [(self._client, self._run(number, until)) for number in range(2)]
 
     def fate(self, value: Value) -> tuple[TransactionState, bool]:
-        """Returns how a transaction ends, and whether only when asked."""
+        """Return a transaction's outcome and whether it is left to check-back."""
         random = self.random(value)
         commits = random.random() < 0.6
         state = TransactionState.COMMIT if commits else TransactionState.ROLLBACK
@@ -209,7 +209,7 @@ class Transactions(Feature):
     async def _finish_soon(
         self, process: int, value: Value, half: SendResult, state: TransactionState
     ) -> bool:
-        """Ends a transaction, and asks again at once if nobody says what came of it."""
+        """Resolve a transaction, retrying immediately if the outcome is unknown."""
         for _ in range(3):
             if await self._finish(process, value, half, state):
                 return True
@@ -252,7 +252,7 @@ class Transactions(Feature):
         return state
 
     async def settle(self) -> None:
-        """Ends every transaction."""
+        """Resolve all open transactions."""
 
         async def end_all() -> None:
             for value, half in sorted(self._unsettled.items(), key=lambda item: str(item[0])):
@@ -261,22 +261,22 @@ class Transactions(Feature):
         deadline = self.deadline()
         while self._unsettled or self._has_open_halves():
             if self.world.loop.time() > deadline:
-                raise LivenessError(f"{len(self._unsettled)} transactions do not end")
+                raise LivenessError(f"{len(self._unsettled)} transactions remain unresolved")
             await self._client.process.spawn(end_all())
             await asyncio.sleep(0.5)
 
     def _has_open_halves(self) -> bool:
-        """Whether a half message waits whose send had no answer: the brokers will ask for it."""
+        """Return whether a half message may still be waiting for a check-back."""
         hosts = self.world.healthy()
         if not all(host.is_running for host in hosts):
-            return True  # who is about to start again may hold one; its state is closed until then
+            return True  # a restarting broker may have one, and its store is closed
         brokers = (getattr(host.app, "broker", None) for host in hosts)
         stores = (broker.opened.store for broker in brokers if broker and broker.opened)
         return any(store.rows.scan(feature_tables.TRANSACTIONS, b"h", limit=1) for store in stores)
 
 
 class Members(Feature):
-    """A consumer group whose members come and go while they share all topics."""
+    """A consumer group that subscribes to all topics while members join and leave."""
 
     def __init__(self, clients: Clients) -> None:
         super().__init__(clients)
@@ -287,7 +287,7 @@ class Members(Feature):
         self._topics: list[str] = []
 
     async def start(self) -> None:
-        """Lets two members join."""
+        """Start up to two members."""
         self._topics = self.clients.topics()
         self.world.history.append(Group(group=GROUP, topics=self._topics))
         for client in self.clients.clients[:2]:
@@ -363,9 +363,9 @@ class Members(Feature):
         )
 
     async def settle(self) -> None:
-        """Waits until the group has committed everything, then ends it.
+        """Wait until the group has committed every message, then stop the members.
 
-        What was sent before a link was cut comes when that is over, late as it may be.
+        This includes sends that a partition delayed.
         """
         self._settling = True
         deadline = self.deadline()
@@ -381,7 +381,7 @@ class Members(Feature):
             self._is_complete(asker)
         ):
             if self.world.loop.time() > deadline:
-                raise LivenessError("the group does not consume everything")
+                raise LivenessError("the consumer group did not consume all messages in time")
             await asyncio.sleep(0.3)
         await client.process.spawn(asker.close())
         self._drained.set()
@@ -394,7 +394,7 @@ class Members(Feature):
                 try:
                     queues = await asker.queues(topic)
                 except RouteNotFoundError:
-                    continue  # nothing was sent to it
+                    continue  # the topic was never created
                 for queue in queues:
                     end = await asker.offset_max(queue)
                     if end and (await asker.committed(queue) or 0) < end:
@@ -404,7 +404,7 @@ class Members(Feature):
         return True
 
 
-# In the order in which they are brought to an end: the group consumes what the others send.
+# Workloads finish in this order; the group is last since it consumes the others' messages.
 KINDS: dict[str, type[Feature]] = {
     "offsets": Offsets,
     "resets": Resets,

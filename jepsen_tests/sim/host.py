@@ -1,4 +1,4 @@
-"""A simulated machine: its disk, its clock, and the one server process that runs on it."""
+"""A simulated host with a disk, a clock and one server process."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ _STATE = Path()
 
 
 class Disk:
-    """What a machine's disk does just now, and what it is about to do."""
+    """A simulated disk with its active and pending faults."""
 
     def __init__(self, random: Random, sync_s: float, *, ignores_sync: bool = False) -> None:
         self.random = random
         self.files = SimulatedFileSystem(capacity_bytes=CAPACITY_BYTES, ignores_sync=ignores_sync)
         self.sync_s = sync_s
         self.extra_sync_s = 0.0
-        self.fail_syncs = 0  # so many of the next syncs fail
-        self.crash_in = 0  # the process dies at that operation from now
-        self.fill_in = 0  # there is no more room from that operation on
+        self.fail_syncs = 0  # number of upcoming syncs that fail
+        self.crash_in = 0  # operations until the process crashes
+        self.fill_in = 0  # operations until the disk is full
         self.is_full = False
-        self.is_state_full = False  # the state's file has to grow just now, and cannot
-        self.refused = 0  # operations for want of room
+        self.is_state_full = False  # a full disk also fails LMDB writes
+        self.refused = 0  # operations that failed for lack of space
         self.on_crash: Callable[[], None] | None = None
         self.failed = 0
         self.files.on_call = self._called
 
     def replace(self, files: SimulatedFileSystem) -> None:
-        """Takes the disk as a crash has left it."""
+        """Switch to the file system left by a crash."""
         self.files = files
         files.on_call = self._called
 
     def sync_latency(self) -> float:
-        """Draws how long a sync takes."""
+        """Draw the duration of a sync."""
         return (self.sync_s + self.extra_sync_s) * self.random.uniform(0.5, 2.0)
 
     def heal(self) -> None:
-        """Ends every fault that can end."""
+        """Clear all recoverable faults."""
         self.extra_sync_s = 0.0
         self.fail_syncs = 0
         self.crash_in = 0
@@ -59,20 +59,20 @@ class Disk:
         self.files.capacity_bytes = CAPACITY_BYTES
 
     def fill(self) -> None:
-        """Leaves no room."""
+        """Use up the free space."""
         self.is_full = True
         free = self.files.free_bytes(Path())
         self.files.capacity_bytes -= max(0, free - 4096)
 
     def change_file(self, operation: str, path: Path) -> None:
-        """Something changes a real file: see `state_disk`."""
+        """Apply disk faults to a change of a real file; see `state_disk`."""
         self._called(operation, path)
         if self.is_full and needs_room(operation, path):
             self.refused += 1
             raise no_room(path)
 
     def write_state(self) -> None:
-        """A transaction of the state begins."""
+        """Apply disk faults to an LMDB write transaction."""
         self._called("write", _STATE)
         if self.is_full and self.is_state_full:
             self.refused += 1
@@ -83,7 +83,7 @@ class Disk:
             self.fill_in -= 1
             if not self.fill_in:
                 self.fill()
-                # Others have taken the room that was made for a new file.
+                # Another program has taken the space that was freed for a new file.
                 self.refused += operation in ("remove", "sync_directory", "create")
         if self.crash_in:
             self.crash_in -= 1
@@ -97,9 +97,9 @@ class Disk:
 
 
 class SimulatedSyncWorker:
-    """The sync thread: takes what has gathered, and is done after the disk's latency.
+    """A simulated sync thread that completes pending work after the disk latency.
 
-    What a sync covers is fixed when it begins; what it makes durable becomes so when it ends.
+    A sync covers the data written before it starts. That data is durable only when the sync ends.
     """
 
     def __init__(self, loop: VirtualLoop, disk: Disk) -> None:
@@ -112,11 +112,11 @@ class SimulatedSyncWorker:
         self._error: DLedgerError | None = None
 
     def start(self, source: SyncSource) -> None:
-        """Binds the source."""
+        """Attach the source of sync work."""
         self._source = source
 
     def wake(self, delay_s: float = 0.0) -> None:
-        """Begins, or begins again after the sync under way."""
+        """Schedule a sync, after the running sync if there is one."""
         if self._source is None or self._error is not None:
             return
         if self._work is not None:
@@ -129,11 +129,11 @@ class SimulatedSyncWorker:
         self._timer = self._loop.call_later(delay_s, self._begin)
 
     def post(self, callback: Callable[[], None]) -> None:
-        """Calls back soon."""
+        """Schedule a callback on the event loop."""
         self._loop.call_soon(callback)
 
     def drain(self) -> DLedgerError | None:
-        """Ends the sync under way now; its result is reported later."""
+        """Complete the running sync now and report its result asynchronously."""
         work, source = self._work, self._source
         if work is not None and source is not None:
             self._disarm()
@@ -144,7 +144,7 @@ class SimulatedSyncWorker:
         return self._error
 
     def stop(self) -> None:
-        """Finishes what is running; reports nothing any more."""
+        """Complete the running sync and stop reporting results."""
         self.drain()
         self._source = None
         self._disarm()
@@ -195,7 +195,7 @@ class SimulatedSyncWorker:
 
 
 class Host:
-    """One machine that runs (at most) one server process at a time."""
+    """A machine that runs at most one server process at a time."""
 
     def __init__(
         self,
@@ -215,27 +215,27 @@ class Host:
         self.disk = Disk(self.random, sync_s, ignores_sync=ignores_sync)
         self.clock = HostClock(self.loop)
         self.process: Process | None = None
-        self.app: Any = None  # of the running process
-        self.stranger: Process | None = None  # which has its port
+        self.app: Any = None  # the server object of the current process
+        self.stranger: Process | None = None  # foreign service on the Raft port
         self.incarnation = 0
         self.boots = 0
         self.is_on = True
-        self.refused: str | None = None  # why it cannot be started any more
-        self.resumed = 0  # installations of snapshots that a start had to finish
+        self.refused: str | None = None  # reason why the server cannot be started
+        self.resumed = 0  # snapshot installations completed during startup
         self.damaged: list[str] = []
-        self.edited: list[str] = []  # whom its settings name at the next start, if not everybody
-        self.is_edited = False  # those of the process that runs now
+        self.edited: list[str] = []  # replica list for the next start; empty means all
+        self.is_edited = False  # the current process has an edited replica list
         network.add_machine(name, address)
 
     def hold_up_at(self, readings: int, seconds: float) -> None:
-        """Lets the process stand still right before it reads its clock for the so-manieth time."""
+        """Stall the process for `seconds` just before its `readings`-th clock reading."""
         left = readings
 
         def before() -> None:
             nonlocal left
             process = PROCESS.get()
             if process is None or process is not self.process:
-                return  # the harness looks
+                return  # a reading by the harness
             left -= 1
             if left <= 0:
                 self.clock.before_reading = None
@@ -245,16 +245,16 @@ class Host:
 
     @property
     def is_running(self) -> bool:
-        """Whether the process lives, even if paused."""
+        """Whether the process is alive, even if paused."""
         return self.process is not None and self.process.is_alive
 
     @property
     def is_paused(self) -> bool:
-        """Whether it lives and is stopped."""
+        """Whether the process is alive and paused."""
         return self.is_running and self.process is not None and self.process.is_paused
 
     def start(self, app: Any, main: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Starts a process."""
+        """Start a server process, powering on the host if necessary."""
         if not self.is_on:
             self.is_on = True
             self.network.power_on(self.name)
@@ -265,19 +265,19 @@ class Host:
         self.process.spawn(main())
 
     def take_replicas(self, everybody: Sequence[str]) -> list[str]:
-        """Returns whom the settings name of the process that starts now."""
+        """Return the replica list for the starting process, consuming any edit."""
         edited, self.edited = self.edited, []
         self.is_edited = bool(edited)
         return edited or list(everybody)
 
     def change_file(self, operation: str, path: Path) -> None:
-        """Something changes a real file of this machine's: see `state_disk`."""
+        """Apply this host's faults to a change of a real file; see `state_disk`."""
         if not self.is_running:
-            raise PowerLossError  # the rest of a callback in which the process died
+            raise PowerLossError  # the process died earlier in this callback
         self.disk.change_file(operation, path)
 
     def kill(self) -> None:
-        """SIGKILL: what was written stays, what was scheduled never happens."""
+        """Simulate SIGKILL: written data survives and scheduled callbacks never run."""
         process = self.process
         if process is None or not process.is_alive:
             return
@@ -287,7 +287,7 @@ class Host:
         self.disk.crash_in = 0
 
     def power_off(self) -> None:
-        """The machine loses power: what was not synced may be gone, and nobody is told."""
+        """Simulate a power loss: unsynced data may be lost and peers are not notified."""
         process = self.process
         if process is not None:
             process.kill()
@@ -298,7 +298,7 @@ class Host:
         self.disk.crash_in = 0
 
     def flip_bit(self, random: Random) -> str:
-        """Flips one bit within the log's used part; says where, or nothing if there is no log."""
+        """Flip a random bit in the log and return its location, or "" if there is none."""
         files = self.disk.files
         paths = sorted(path for path in files._names if path.name.isdigit())
         if not paths:

@@ -1,8 +1,8 @@
-"""An asyncio event loop on virtual time, and the processes that live on it.
+"""An asyncio event loop on virtual time, with simulated processes.
 
-Every callback belongs to the simulated process in whose context it was scheduled. Killing a
-process therefore needs nothing of the code under test: what it has scheduled just never runs, as
-after SIGKILL; pausing it (SIGSTOP) keeps what is due until it is resumed.
+Each callback belongs to the simulated process in whose context it was scheduled, so faults need no
+cooperation from the code under test. The callbacks of a killed process never run (SIGKILL). The
+callbacks of a paused process are deferred until it resumes (SIGSTOP).
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ TICK_S = 1e-6
 
 
 class SimulationStuckError(Exception):
-    """Time cannot go on: nothing is scheduled, or something is always ready."""
+    """Virtual time cannot advance because of a deadlock or a livelock."""
 
 
 class Process:
-    """A simulated process: the owner of callbacks, tasks and connections."""
+    """A simulated process, which owns callbacks, tasks and connections."""
 
     def __init__(self, loop: VirtualLoop, host: str, name: str) -> None:
         self.loop = loop
@@ -39,33 +39,33 @@ class Process:
         self.is_alive = True
         self.is_paused = False
         self.held: deque[asyncio.Handle] = deque()
-        # Kept to the end of the run: a pending coroutine that is collected runs its `finally`
-        # blocks, at a moment that no seed decides.
+        # Keep tasks alive: garbage collecting a pending coroutine would run its `finally` blocks at
+        # a nondeterministic time.
         self.tasks: list[asyncio.Task[Any]] = []
         self.endpoints: dict[int, Any] = {}
         self.listeners: list[Any] = []
         loop.processes.append(self)
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Runs a coroutine as part of the process."""
+        """Run a coroutine as a task of this process."""
         context = contextvars.copy_context()
         context.run(PROCESS.set, self)
         task: asyncio.Task[T] = self.loop.create_task(work, context=context)
         return task
 
     def pause(self) -> None:
-        """Stops the process as SIGSTOP does."""
+        """Pause the process, like SIGSTOP."""
         self.is_paused = True
 
     def resume(self) -> None:
-        """Lets it go on; everything that became due meanwhile happens now."""
+        """Resume the process and schedule its deferred callbacks."""
         self.is_paused = False
         if self.is_alive:
             self.loop.release(self.held)
         self.held.clear()
 
     def kill(self) -> None:
-        """Ends it at once. Its connections are the network's business."""
+        """Kill the process. The network closes its connections separately."""
         self.is_alive = False
         self.held.clear()
 
@@ -74,7 +74,7 @@ PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("proces
 
 
 class _Ready(asyncio.Handle):
-    """asyncio's, made in one step: a run makes hundreds of thousands."""
+    """An `asyncio.Handle` with a faster constructor; a run creates very many."""
 
     __slots__ = ()
 
@@ -89,7 +89,7 @@ class _Ready(asyncio.Handle):
 
 
 class _Timer(asyncio.TimerHandle):
-    """As `_Ready`."""
+    """An `asyncio.TimerHandle` with a faster constructor."""
 
     __slots__ = ()
 
@@ -105,7 +105,7 @@ class _Timer(asyncio.TimerHandle):
         self._scheduled = True
 
     def cancel(self) -> None:
-        """Does in one step what asyncio's does in three."""
+        """Cancel the timer, inlining asyncio's three calls for speed."""
         if not self._cancelled:
             self._cancelled = True
             self._loop._timer_cancelled_count += self._scheduled
@@ -113,7 +113,7 @@ class _Timer(asyncio.TimerHandle):
 
 
 class VirtualTask(asyncio.Task[Any]):
-    """A task whose place in sets is decided by when it was made, not by where it lies."""
+    """A task hashed by creation order, not address, for a deterministic set order."""
 
     def __init__(self, number: int, coro: Any, **settings: Any) -> None:
         self._number = number
@@ -123,27 +123,27 @@ class VirtualTask(asyncio.Task[Any]):
         return self._number
 
 
-# asyncio's loops have private parts that any other loop class has to use, and that have no types.
+# A custom loop has to use private, untyped members of the base class.
 _BaseLoop: Any = asyncio.BaseEventLoop
 
 
 class Connecting(Protocol):
-    """What the loop asks of the simulated network."""
+    """The interface of the simulated network that the loop uses."""
 
     def listen(self, process: Process, factory: Any, port: int) -> Any:
-        """Binds a port of the process's machine."""
+        """Bind a port on the process's machine."""
         ...
 
     async def connect(self, process: Process, factory: Any, address: str, port: int) -> Any:
-        """Opens a connection."""
+        """Open a connection."""
         ...
 
 
 class VirtualLoop(_BaseLoop):  # type: ignore[misc]
-    """Runs what is ready, then lets time jump to the next timer."""
+    """An event loop that jumps to the next timer whenever no callback is ready."""
 
     network: Connecting
-    get_debug = bool  # every future asks: False, without a call into Python
+    get_debug = bool  # called by every future; returns False without a Python frame
 
     def __init__(self) -> None:
         super().__init__()
@@ -160,14 +160,14 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
         self.set_exception_handler(self._note_problem)
 
     def time(self) -> float:
-        """Returns virtual seconds."""
+        """Return the virtual time in seconds."""
         return self._now
 
     def hold_up(self, process: Process, seconds: float) -> None:
-        """Stops a process in the middle of what runs now, as the machine's scheduler may.
+        """Preempt a process inside the current callback, as the OS scheduler might.
 
-        What is left of the callback happens so much later, and so does everything that the process
-        had to do meanwhile; for all others time goes on from where it is.
+        The rest of the callback and the process's other callbacks run `seconds` later. Other
+        processes continue from the current time.
         """
         if self._held_up_since is None and not process.is_paused:
             self._held_up_since = self._now
@@ -176,11 +176,11 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
             self.call_later(0.0, process.resume, context=contextvars.Context())
 
     def release(self, handles: deque[asyncio.Handle]) -> None:
-        """Schedules what a paused process had to do."""
+        """Schedule the deferred callbacks of a resumed process."""
         self._ready.extend(handles)
 
     def create_task(self, coro: Any, **settings: Any) -> Any:
-        """Creates a task and keeps it alive to the end of the run."""
+        """Create a task and keep it alive until the run ends."""
         self._tasks_made += 1
         task = VirtualTask(self._tasks_made, coro, loop=self, **settings)
         task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -196,34 +196,34 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
     async def create_server(
         self, factory: Any, host: Any = None, port: Any = None, **_: Any
     ) -> Any:
-        """Listens on the simulated network."""
+        """Listen on the simulated network."""
         process = PROCESS.get()
         if process is None:
-            raise RuntimeError("a server outside of any simulated process")
+            raise RuntimeError("create_server must be called in a simulated process")
         return self.network.listen(process, factory, port)
 
     def remove_reader(self, fd: int) -> bool:
-        """Does nothing: no descriptor is ever watched here."""
+        """Return False: this loop watches no file descriptors."""
         return False
 
     async def create_connection(
         self, factory: Any, host: Any = None, port: Any = None, **_: Any
     ) -> Any:
-        """Connects through the simulated network."""
+        """Connect through the simulated network."""
         process = PROCESS.get()
         if process is None:
-            raise RuntimeError("a connection outside of any simulated process")
+            raise RuntimeError("create_connection must be called in a simulated process")
         return await self.network.connect(process, factory, host, port)
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        """Schedules a timer. Those of one moment run in the order in which they were set."""
+        """Schedule a timer. Timers with equal deadlines run in creation order."""
         timer = _Timer(when, callback, args, self, context)
         self._sequence += 1
         heappush(self._timers, (when, self._sequence, timer))
         return timer
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
-        """Schedules a timer from now; later by what a clock can tell, however soon."""
+        """Schedule a timer, rounding a positive delay up to at least one tick."""
         when = self._now + (delay if delay >= TICK_S or delay <= 0 else TICK_S)
         timer = _Timer(when, callback, args, self, context)
         self._sequence += 1
@@ -231,7 +231,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
         return timer
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> Any:
-        """Schedules something for the next turn."""
+        """Schedule a callback for the next loop iteration."""
         handle = _Ready(callback, args, self, context)
         self._ready.append(handle)
         return handle
@@ -248,7 +248,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
         self._timer_cancelled_count = 0
 
     def _run_once(self) -> None:
-        """Takes turns until the loop has to stop; asyncio itself would ask for each."""
+        """Run iterations until the loop stops, saving one call per iteration."""
         ready: deque[Any] = self._ready
         take = ready.popleft
         while True:
@@ -279,7 +279,7 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
                 return
 
     def _prepare_turn(self, ready: deque[Any]) -> None:
-        """Adds the timers that are due; time jumps to the next one if nothing is ready."""
+        """Queue the due timers, first advancing time if no callback is ready."""
         cancelled = self._timer_cancelled_count
         if cancelled > 64 and cancelled > len(self._timers) // 2:
             self._drop_cancelled()
@@ -290,13 +290,15 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
         if ready:
             self._still_turns += 1
             if self._still_turns > STALL_TURNS_MAX:
-                raise SimulationStuckError(f"something is always ready at {self._now:.3f}")
+                raise SimulationStuckError(
+                    f"livelock: callbacks are always ready at {self._now:.3f}"
+                )
         elif scheduled:
             self._still_turns = 0
             if scheduled[0][0] > self._now:
                 self._now = scheduled[0][0]
         elif not self._stopping:
-            raise SimulationStuckError("nothing will ever happen")
+            raise SimulationStuckError("deadlock: no callback or timer is scheduled")
         now = self._now
         while scheduled and scheduled[0][0] <= now:
             timer = heappop(scheduled)[2]
@@ -304,13 +306,13 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
             ready.append(timer)
 
     def close_coroutines(self) -> None:
-        """Ends what still waits, in a fixed order; the run is over."""
+        """Close all pending coroutines in a deterministic order after the run."""
         for process in self.processes:
             process.is_alive = False
         for process in self.processes:
             for task in process.tasks:
                 coroutine = task.get_coro()
-                for _ in range(3):  # one that awaits in its `finally` needs to be told twice
+                for _ in range(3):  # an await in `finally` needs another close()
                     try:
                         coroutine.close()  # type: ignore[union-attr]
                     except BaseException:  # noqa: S112
@@ -318,42 +320,42 @@ class VirtualLoop(_BaseLoop):  # type: ignore[misc]
                     break
 
     def _check_closed(self) -> None:
-        """Coroutines that are collected after the run still run their `finally` blocks."""
+        """Skip the check: coroutines collected after the run still use the loop."""
 
     def _write_to_self(self) -> None:
-        """Nobody sleeps, so nobody needs to be woken."""
+        """Do nothing: the loop never blocks, so it needs no wakeup."""
 
     def _note_problem(self, _loop: Any, context: dict[str, Any]) -> None:
         error = context.get("exception")
         process = PROCESS.get()
         if isinstance(error, PowerLossError) or (process is not None and not process.is_alive):
-            return  # a process that dies in the middle of a callback
+            return  # the process died inside the callback
         self.problems.append(f"{context.get('message')}: {type(error).__name__}: {error}")
 
 
 class HostClock:
-    """A machine's clocks: exact monotonic time, wall time that may jump."""
+    """A host's exact monotonic clock and its wall clock, which may jump."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
         self.offset_ms = 0
-        self.before_reading: Callable[[], None] | None = None  # a fault between two readings
+        self.before_reading: Callable[[], None] | None = None  # fault injection hook
 
     def wall_ms(self) -> int:
-        """Returns milliseconds since the epoch, as this machine believes."""
+        """Return this host's wall time in milliseconds since the epoch."""
         if self.before_reading is not None:
             self.before_reading()
         return WALL_START_MS + int(self._loop.time() * 1000) + self.offset_ms
 
     def monotonic(self) -> float:
-        """Returns virtual seconds."""
+        """Return the virtual time in seconds."""
         if self.before_reading is not None:
             self.before_reading()
         return self._loop._now
 
 
 def run_virtual(make_main: Callable[[VirtualLoop], Coroutine[Any, Any, T]]) -> T:
-    """Runs a coroutine to its end on a loop of its own."""
+    """Run a coroutine to completion on a new virtual loop."""
     loop = VirtualLoop()
     asyncio.set_event_loop(loop)
     try:

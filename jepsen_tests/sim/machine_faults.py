@@ -1,4 +1,4 @@
-"""Faults of disks and clocks."""
+"""Disk and clock faults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class MachineFaults:
-    """The part of `Chaos` that needs nothing but machines."""
+    """The disk and clock faults of `Nemesis`."""
 
     _world: World
     _random: Random
@@ -26,7 +26,7 @@ class MachineFaults:
         self._fault("slow-disk", f"{host.name} {host.disk.extra_sync_s} s", until=DISKS)
 
     def _stall(self, host: Host) -> None:
-        """The disks of all followers stand still for a while; the leader's does not."""
+        """Stall the disks of all followers, but not the leader's disk."""
         world = self._world
         leader = world.leader() or host
         seconds = self._random.choice((0.3, 0.8, 1.5))
@@ -45,7 +45,7 @@ class MachineFaults:
         host.disk.fail_syncs = self._random.choice((1, 1, 3))
 
     def _disk_full(self, host: Host) -> None:
-        """Whatever write it is that finds no room."""
+        """Fill the disk after a random number of operations."""
         if host.is_running:
             host.disk.fill_in = self._random.choice((1, 1, 4, 15, 60))
             host.disk.is_state_full = self._random.random() < 0.5
@@ -58,7 +58,7 @@ class MachineFaults:
         self._world.clocks_moved_s += abs(jump_ms) / 1000
 
     def _wrong_days(self, host: Host) -> None:
-        """A machine boots with its clock days off, which is set right after a while."""
+        """Restart a process with its clock days off, and correct the clock later."""
         if not host.is_on or host.clock.offset_ms:
             return
         days_ms = self._random.choice((-80, -80, 80)) * 3_600_000
@@ -75,13 +75,13 @@ class MachineFaults:
         self._world.loop.call_later(seconds, set_right)
 
     def _bit_flip(self, host: Host) -> None:
-        """Damages the log of a machine, of a minority at most; its process dies first."""
+        """Kill a process and corrupt its log, on at most a minority of hosts."""
         world = self._world
         damaged = [other for other in world.hosts.values() if other.damaged]
         if not host.damaged and 2 * (len(damaged) + 1) >= len(world.hosts):
             return
         if world.outside:
-            return  # it would be the second that is not there
+            return  # another replica is already being rebuilt
         if host.is_running:
             world.kill(host)
             world.restart_later(host, 0.3)

@@ -1,7 +1,7 @@
-"""Somebody who changes the group while everything else goes wrong: replicas leave and come back.
+"""Membership changes that run concurrently with the other faults.
 
-One replica at a time is removed, loses everything it had, and joins again as somebody new, after a
-while or at once. What is asked of the group is what the command line asks: `RaftNode.changes`.
+One replica at a time is removed, wiped and added back as a new incarnation, immediately or after a
+delay. The changes use `RaftNode.changes`, as the CLI does.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ if TYPE_CHECKING:
     from jepsen_tests.sim.world import World
 
 RAFT_PORT = 10_912
-OUT = "it is not in the group"
+OUT = "not a member of the group"
 _RETRY_S = 0.1
 _ANSWER_S = 6.0
 REJOIN_BOUND_S = 20.0
 
 
 class Operator:
-    """Removes and rebuilds replicas."""
+    """A simulated operator that removes and rebuilds replicas."""
 
     def __init__(self, world: World, random: Random) -> None:
         self._world = world
         self._random = random
 
     async def run(self, until: float) -> None:
-        """Changes the group now and then until then; may leave one replica outside."""
+        """Rebuild random replicas until `until`; one replica may be left removed."""
         world, gap_s = self._world, self._world.plan.changes_gap_s
         while world.loop.time() < until:
             await asyncio.sleep(self._random.expovariate(1.0 / gap_s))
@@ -43,21 +43,21 @@ class Operator:
             host = self._random.choice(list(world.hosts.values()))
             stay_away_s = self._random.choice((0.0, 0.0, 0.5, 2.0))
             if any(other.damaged for other in world.hosts.values() if other is not host):
-                continue  # damage that nobody has read yet: it would be the second that is lost
+                continue  # undetected corruption elsewhere would make this a second loss
             await self.rebuild(host, until, stay_away_s)
             if world.outside:
-                return  # it comes back when everything is healed
+                return  # `finish` adds the replica back after healing
 
     async def rebuild(self, host: Host, until: float, stay_away_s: float = 0.0) -> None:
-        """Gives a replica a new life, as far as that goes until then."""
+        """Remove, wipe and re-add a replica, giving up at `until`."""
         world = self._world
         world.trace.fault("rebuild", f"{host.name}, away for {stay_away_s} s")
         world.outside.add(host.name)
         was_refused, host.refused = host.refused, OUT
         if self._random.random() < 0.5:
-            world.kill(host)  # otherwise it runs until it hears of it
+            world.kill(host)  # otherwise it runs until it learns of its removal
         if not await self._leave(host, until):
-            # Perhaps it was removed all the same; then it is told so and stays outside.
+            # The removal may still have committed; if so, the replica learns that and stays out.
             host.refused = was_refused
             world.outside.discard(host.name)
             if not was_refused:
@@ -74,10 +74,10 @@ class Operator:
         return found is not None
 
     async def rejoin(self, host: Host, until: float) -> None:
-        """Lets a replica that was removed join with nothing; waits until it votes."""
+        """Add a removed replica back with empty storage and wait until it is a voter."""
         world = self._world
         raft_address = f"{host.address}:{RAFT_PORT}"
-        # Only who serves is asked: a replica that is behind may still know the life that is over.
+        # Use only the leader: a lagging replica may still list the old incarnation.
         joined = await self._ask(
             lambda node: node.changes.add(host.name, self.address(host), raft_address),
             self._is_in,
@@ -96,15 +96,15 @@ class Operator:
         world.outside.discard(host.name)
 
     def address(self, host: Host) -> str:
-        """Returns where clients find a replica."""
+        """Return the replica's client address."""
         return f"{host.address}:{RAFT_PORT}"
 
     def invite(self, host: Host, joined: Configuration) -> None:
-        """Tells an emptied machine which group it joins, and as whom."""
+        """Give a wiped host the configuration that it joins."""
         host.joining = joined  # type: ignore[attr-defined]
 
     def wipe(self, host: Host) -> None:
-        """Takes everything from a machine that it had stored."""
+        """Erase all data of a host."""
         world = self._world
         world.kill(host)
         host.disk.replace(type(host.disk.files)(capacity_bytes=host.disk.files.capacity_bytes))
@@ -115,22 +115,22 @@ class Operator:
         world.oracle.forget(host.name)
 
     async def finish(self) -> None:
-        """Brings back whoever is outside, when all else is healed."""
+        """Add all removed replicas back after the other faults are healed."""
         world = self._world
         deadline = world.loop.time() + REJOIN_BOUND_S
         for name in sorted(world.outside):
             host = world.hosts[name]
             if self._newest().member(name) is not None and not self._votes(host):
-                # A change that was interrupted: it may have lost what its incarnation promised.
+                # After an interrupted rebuild, this incarnation may have lost durable state.
                 host.refused = OUT
                 await self._leave(host, deadline)
             if not self._votes(host):
                 await self.rejoin(host, deadline)
 
-    # --- asking -----------------------------------------------------------------------------
+    # --- requests to the leader ---
 
     def _newest(self) -> Configuration:
-        """Returns the configuration of who leads, or of whoever runs."""
+        """Return the leader's configuration, or else the newest on a running replica."""
         leader = self._world.leader()
         if leader is not None:
             return leader.app.node.configuration  # type: ignore[no-any-return]
@@ -161,7 +161,7 @@ class Operator:
         host: Host,
         until: float,
     ) -> Configuration | None:
-        """Asks whoever leads until the change is committed; returns what it led to, None if not."""
+        """Retry a change until it commits; return the configuration, or None on timeout."""
         world = self._world
         outcome: list[Configuration] = []
 
@@ -173,7 +173,7 @@ class Operator:
                 elif is_settled:
                     await change(node)
             except DLedgerError:
-                pass  # what came of it is asked again
+                pass  # the next attempt checks the outcome
 
         while not outcome and world.loop.time() < until:
             leader = world.leader()

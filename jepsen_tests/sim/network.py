@@ -1,9 +1,9 @@
-"""A simulated network: machines, links, and connections that behave like TCP's.
+"""A simulated network of machines, links and TCP-like connections.
 
-A connection is two ordered byte streams. A cut link loses nothing of them: what is sent waits and
-arrives, in order, some time after the link has healed, unless a side gives up first (its TCP user
-timeout) or the connection is reset. A killed process closes its connections; a machine without
-power is silent, and answers with a reset when it is back.
+A connection is a pair of ordered byte streams. A cut link loses no data: bytes arrive in order some
+time after the link heals, unless the TCP user timeout expires or the connection is reset first. A
+killed process closes its connections. A powered-off machine is silent, and resets old connections
+when it returns.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SYN_RETRY_S = 0.25
 
 
 class Network(Medium):
-    """All machines and links, and the only source of what happens between them."""
+    """The simulated network, with fault injection and connection setup."""
 
     def __init__(
         self, loop: VirtualLoop, random: Random, *, delay_s: float, jitter_s: float
@@ -35,7 +35,7 @@ class Network(Medium):
     # --- machines and links ------------------------------------------------------------------
 
     def add_machine(self, name: str, address: str) -> None:
-        """Adds a machine, linked with all others."""
+        """Add a machine and link it to all others."""
         machine = Machine(name, address)
         for other in self.machines:
             for pair in ((name, other), (other, name)):
@@ -45,21 +45,21 @@ class Network(Medium):
         self.by_address[address] = machine
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Nothing arrives in this direction any more."""
+        """Block traffic from `sender` to `receiver`."""
         link = self.links[sender, receiver]
         if not link.is_cut:
             link.is_cut = True
             link.cut_at = self.loop.time()
 
     def isolate(self, name: str, others: list[str]) -> None:
-        """Cuts a machine off from others, in both directions."""
+        """Block traffic between a machine and `others` in both directions."""
         for other in others:
             if other != name:
                 self.cut(name, other)
                 self.cut(other, name)
 
     def heal(self) -> None:
-        """Restores all links. Streams go on after TCP has noticed."""
+        """Restore all cut links. Streams resume after a retransmission delay."""
         for pair, link in self.links.items():
             if link.is_cut:
                 link.is_cut = False
@@ -70,7 +70,7 @@ class Network(Medium):
                     pipe.healed(delay_s)
 
     def calm(self) -> None:
-        """Ends every degradation."""
+        """Restore all links and remove added latency and rate limits."""
         self.heal()
         for pair, link in self.links.items():
             if link.rate:
@@ -81,7 +81,7 @@ class Network(Medium):
                 link.delay_s, link.jitter_s = self.delay_s, self.jitter_s
 
     def reset_connections(self, a: str, b: str) -> int:
-        """Breaks every connection between two machines; both ends learn of it."""
+        """Reset all connections between two machines and return the endpoint count."""
         endpoints = [
             end
             for pair in ((a, b), (b, a))
@@ -95,14 +95,14 @@ class Network(Medium):
     # --- processes and power -----------------------------------------------------------------
 
     def process_died(self, process: Process) -> None:
-        """The kernel closes what a dead process had open."""
+        """Close the sockets of a dead process, as the kernel would."""
         self._unlisten(process)
         for endpoint in list(process.endpoints.values()):
             endpoint.vanish(told=True)
         process.endpoints.clear()
 
     def power_off(self, name: str, process: Process | None) -> None:
-        """A machine falls silent."""
+        """Take a machine off the network without notifying its peers."""
         machine = self.machines[name]
         machine.is_on = False
         if process is not None:
@@ -112,7 +112,7 @@ class Network(Medium):
             process.endpoints.clear()
 
     def power_on(self, name: str) -> None:
-        """The machine answers again; what it is asked about old connections, it resets."""
+        """Bring a machine back; it resets old connections when their data arrives."""
         self.machines[name].is_on = True
         for pair, pipes in self.pipes.items():
             if pair[1] == name:
@@ -124,10 +124,10 @@ class Network(Medium):
             listener.machine.ports.pop(listener.port, None)
         process.listeners.clear()
 
-    # --- asyncio's side ----------------------------------------------------------------------
+    # --- called by the event loop ---
 
     def listen(self, process: Process, factory: Callable[[], Any], port: int) -> Listener:
-        """Binds a port of the process's machine."""
+        """Bind a port on the process's machine."""
         machine = self.machines[process.host]
         port = port or self._port()
         if port in machine.ports:
@@ -140,12 +140,12 @@ class Network(Medium):
     async def connect(
         self, process: Process, factory: Callable[[], Any], address: str, port: int
     ) -> tuple[Any, Any]:
-        """Opens a connection; waits for as long as nobody answers."""
+        """Open a connection, waiting indefinitely while the target is unreachable."""
         target = self.by_address.get(address)
         if target is None:
             raise OSError(101, f"Network is unreachable: {address}")
         there, back = self.links[process.host, target.name], self.links[target.name, process.host]
-        # One round trip; a lost SYN is sent again, as long as the caller has patience.
+        # The handshake takes one round trip. Resend a lost SYN until the caller cancels.
         while True:
             await asyncio.sleep(self.latency(there))
             if target.is_on and not there.is_cut and not back.is_cut:

@@ -1,4 +1,4 @@
-"""What connections of the simulated network share: machines, links, time and chance."""
+"""State shared by all simulated connections: machines, links, clock and randomness."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ _TIME = Struct("<d")
 
 
 class Stream(Protocol):
-    """One direction of a connection, as its link sees it."""
+    """One direction of a connection, as seen by its link."""
 
     pair: tuple[str, str]
     source: Any
 
     def healed(self, delay_s: float) -> None:
-        """The link works again; what waits arrives after so long."""
+        """Resume delivery after `delay_s`."""
         ...
 
     def hurry(self) -> None:
-        """The link is fast again."""
+        """Deliver the data queued behind a rate limit immediately."""
         ...
 
 
 class LinkState:
-    """What happens to packets from one machine to another."""
+    """The latency, rate limit and partition state of a one-way link."""
 
     __slots__ = ("cut_at", "delay_s", "is_cut", "jitter_s", "lost", "rate")
 
     def __init__(self, delay_s: float, jitter_s: float) -> None:
         self.delay_s = delay_s
         self.jitter_s = jitter_s
-        self.rate = 0.0  # bytes per second; 0: unlimited
+        self.rate = 0.0  # bytes per second; 0 means unlimited
         self.is_cut = False
         self.cut_at = 0.0
         self.lost = 0
 
 
 class Machine:
-    """A host as the network sees it."""
+    """A host's address, power state and bound ports."""
 
     __slots__ = ("address", "is_on", "name", "ports")
 
@@ -56,7 +56,7 @@ class Machine:
 
 
 class Medium:
-    """All machines and links, and the only source of what happens between them."""
+    """The machines, links, streams and delivery statistics of the network."""
 
     def __init__(
         self, loop: VirtualLoop, random: Random, *, delay_s: float, jitter_s: float
@@ -69,36 +69,36 @@ class Medium:
         self.by_address: dict[str, Machine] = {}
         self.links: dict[tuple[str, str], LinkState] = {}
         self.pipes: dict[tuple[str, str], dict[int, Stream]] = {}
-        self.checksum = 0  # of every delivery and its time
+        self.checksum = 0  # covers every delivery and its time
         self.delivered = 0
         self.delivered_bytes = 0
         self.traffic: dict[tuple[str, str], list[int]] = {}  # deliveries and bytes by link
-        self.held_back = 0  # deliveries that a fault kept from happening: proof that faults bite
-        self.quiet_at = 0.0  # when what faults have held back is there
+        self.held_back = 0  # deliveries blocked by faults; shows that faults take effect
+        self.quiet_at = 0.0  # time by which all blocked streams have resumed
         self.split_chance = 0.02
-        self._free = contextvars.Context()  # of what belongs to no process
+        self._free = contextvars.Context()  # context for callbacks that no process owns
 
     def forget(self, pipe: Stream) -> None:
-        """Drops a stream of which nothing is left."""
+        """Remove a closed stream."""
         self.pipes[pipe.pair].pop(id(pipe), None)
 
     def latency(self, link: LinkState) -> float:
-        """Draws the time a packet takes."""
+        """Draw the latency of one packet."""
         if link.jitter_s:
             return link.delay_s + link.jitter_s * self.random.random()
         return link.delay_s
 
     def after(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
-        """Schedules something that no process owns."""
+        """Schedule a callback that no process owns."""
         self.loop.call_later(delay_s, callback, *args, context=self._free)
 
     def note(self, data: bytes) -> None:
-        """Makes a delivery part of the run's fingerprint."""
+        """Add a delivery to the run's fingerprint."""
         self.checksum = crc32(data, crc32(_TIME.pack(self.loop._now), self.checksum))
 
 
 class Listener:
-    """A bound port; stands in for `asyncio.Server`."""
+    """A bound port; the simulated equivalent of `asyncio.Server`."""
 
     def __init__(
         self,
@@ -118,28 +118,28 @@ class Listener:
 
     @property
     def sockets(self) -> list[Listener]:
-        """What carries `getsockname`; itself."""
+        """The listening sockets; the listener acts as its own socket."""
         return [self]
 
     def getsockname(self) -> tuple[str, int]:
-        """Returns the bound address."""
+        """Return the bound address."""
         return self.machine.address, self.port
 
     def fileno(self) -> int:
-        """Returns what the operating system calls it: nothing."""
+        """Return -1: there is no file descriptor."""
         return -1
 
     async def start_serving(self) -> None:
-        """Does nothing: who listens here serves; there is no moment in between."""
+        """Do nothing: a listener serves as soon as it is bound."""
 
     def is_serving(self) -> bool:
-        """Whether it still listens."""
+        """Return whether the port is still bound."""
         return self.machine.ports.get(self.port) is self
 
     def close(self) -> None:
-        """Stops listening."""
+        """Stop listening."""
         if self.machine.ports.get(self.port) is self:
             del self.machine.ports[self.port]
 
     async def wait_closed(self) -> None:
-        """Returns at once."""
+        """Return immediately."""

@@ -1,4 +1,4 @@
-"""What one seed decides about a run: sizes, latencies, and which faults are mixed how."""
+"""Run plans: the sizes, latencies and fault mix derived from a seed."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ FAULTS = (
     "return",
 )
 
-# Schedules for which everything has to come together. They are drawn apart (`aim`), so that a seed
-# has the other faults that it would have without them.
+# Fault schedules that need many conditions to coincide. They use a separate random generator (see
+# `aim`), so they do not change a seed's other faults.
 AIMED = "doubt"
 AIMED_SHARE = 0.25
 UNAWARE_SHARE = 0.25
 BESIDE = {"hold-up": 0.15, "edited-replicas": 0.08, "stranger": 0.05, "bad-start": 0.08}
-# Faults of the broker layer that end by themselves; drawn apart as well.
+# Self-healing faults of the broker layer; also drawn separately.
 STALL_SHARE = 0.25
 OFF_BY_DAYS = "wrong-days"
 OFF_BY_DAYS_SHARE = 0.08
@@ -64,37 +64,37 @@ UNBORNE = (
 )
 
 FEATURES = ("offsets", "transactions", "delays", "group")
-MORE_FEATURES = ("pops", "topics")  # drawn apart as well
+MORE_FEATURES = ("pops", "topics")  # also drawn separately
 MORE_SHARE = 0.2
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """One run. Derived from a seed by `make_plan`, or written by hand in a test.
+    """The parameters of one run, derived from a seed or written out in a test.
 
     Attributes:
-        seed: Decides all chance during the run too.
-        replicas: 1, 3 or 5.
+        seed: Seed for all randomness during the run.
+        replicas: Number of replicas: 1, 3 or 5.
         seconds: Virtual time under load and faults.
-        weights: How likely each fault is; those not named never happen.
-        gap_s: Mean time between two faults.
-        clients: How many clients write.
-        rate: Operations a second that all clients together begin, at most.
-        heartbeat_ms: Of the leader; the other times of Raft are multiples of it.
-        delay_s, jitter_s: Of every packet.
-        sync_s: What a sync of the disk takes.
-        segment_bytes: Of the CommitLog.
-        body_bytes: Largest message body.
-        window: Operations one client has under way at a time (broker layer).
-        retries: Producers send again after an unknown outcome (broker layer).
-        features: What clients do beside (broker layer); see `jepsen_tests.sim.features`.
-        append_bytes_max: Entries that a leader sends in one message.
-        retention_s: How long messages are kept; 0: for good (broker layer).
-        snapshot_s: Time between two snapshots of a replica's state (broker layer).
-        flush: As in `broker.toml` (broker layer).
-        changes_gap_s: Mean time between two changes of the group; 0: none (raft layer).
-        install_s: What the installation of a snapshot takes.
-        proposal_timeout_ms: When the outcome of a proposal counts as unknown.
+        weights: Relative frequency of each fault. Unlisted faults never occur.
+        gap_s: Mean time between faults.
+        clients: Number of writing clients.
+        rate: Maximum operations per second over all clients.
+        heartbeat_ms: Heartbeat interval; the other Raft timeouts are multiples of it.
+        delay_s, jitter_s: Packet latency and jitter.
+        sync_s: Disk sync latency.
+        segment_bytes: CommitLog segment size.
+        body_bytes: Maximum message body size.
+        window: In-flight operations per client (broker layer).
+        retries: Whether producers retry after an unknown outcome (broker layer).
+        features: Optional workloads (broker layer); see `jepsen_tests.sim.features`.
+        append_bytes_max: Maximum bytes of entries per Raft append.
+        retention_s: Message retention time; 0 means unlimited (broker layer).
+        snapshot_s: Interval between state snapshots (broker layer).
+        flush: Flush mode, as in `broker.toml` (broker layer).
+        changes_gap_s: Mean time between membership changes; 0 disables them.
+        install_s: Duration of a snapshot installation.
+        proposal_timeout_ms: Time after which a proposal's outcome is unknown.
     """
 
     seed: int
@@ -123,7 +123,7 @@ class Plan:
 
     @property
     def clocks_jump(self) -> bool:
-        """Whether wall clocks say nothing about how much time has passed."""
+        """Whether the plan has faults that move wall clocks."""
         return not {"clock-jump", OFF_BY_DAYS}.isdisjoint(self.weights)
 
 
@@ -133,9 +133,9 @@ def make_plan(
     replicas: int | None = None,
     seconds: float | None = None,
 ) -> Plan:
-    """Draws a plan, swarm style: each seed leaves most kinds of faults out.
+    """Draw a plan by swarm testing: each seed omits most kinds of faults.
 
-    A mix of everything hides what needs two kinds only, again and again.
+    Mixing all faults would hide bugs that need the same two faults many times.
     """
     random = Random(f"plan/{seed}")
     kinds = [name for name in FAULTS if name != "heal"]
@@ -160,13 +160,13 @@ def make_plan(
         append_bytes_max=random.choice((1_000, 20_000, 1024 * 1024)),
         retries=random.random() < 0.5,
         features=tuple(name for name in FEATURES if random.random() < 0.3),
-        # Of its own, so that a seed's other faults are what they were before.
+        # A separate generator leaves the seed's other faults unchanged.
         changes_gap_s=Random(f"changes/{seed}").choice((0.0, 0.0, 1.0, 4.0)),
     )
 
 
 def plan_for(layer: str, plan: Plan) -> Plan:
-    """Returns a seed's plan with what a layer has beside; drawn apart, so that the rest stays."""
+    """Add layer-specific faults and options, drawn with separate generators."""
     random = Random(f"beside/{plan.seed}")
     for name, share in BESIDE.items():
         if random.random() < share and plan.weights:
@@ -180,9 +180,9 @@ def plan_for(layer: str, plan: Plan) -> Plan:
 
 
 def replaced_unawares(plan: Plan) -> Plan:
-    """Returns the plan with leaders that do not notice that they were replaced, for some seeds.
+    """For some seeds, add faults that depose a leader without its knowledge.
 
-    Also, installations of snapshots may take a while.
+    Also draw the duration of snapshot installations.
     """
     random = Random(f"install/{plan.seed}")
     plan = replace(plan, install_s=random.choice((0.01, 0.01, 0.3, 1.5)))
@@ -194,9 +194,9 @@ def replaced_unawares(plan: Plan) -> Plan:
 
 
 def brief(plan: Plan) -> Plan:
-    """Returns the plan shorter and often with fewer replicas: whole brokers cost more.
+    """Shorten the plan and usually use three replicas, since brokers cost more CPU.
 
-    What a seed finds it mostly finds early, so twice as many short ones find more than long ones.
+    Most bugs show early in a run, so many short runs find more than a few long runs.
     """
     random = Random(f"brief/{plan.seed}")
     return replace(
@@ -210,10 +210,11 @@ def brief(plan: Plan) -> Plan:
 
 
 def forgetful(plan: Plan) -> Plan:
-    """Returns the plan with more features, and for some of the seeds with short retention.
+    """Add more workloads and, for some seeds, a short retention time.
 
-    Logs get longer then, so that there is something to drop, and replicas are away for long enough
-    to need a snapshot. That is for brokers; the raft layer's logs are compacted on request.
+    With short retention, the plan also writes enough data for segments to be deleted, and takes
+    replicas offline until they need a snapshot. Broker layer only: the raft layer compacts on
+    request.
     """
     random = Random(f"retention/{plan.seed}")
     features = [name for name in MORE_FEATURES if random.random() < MORE_SHARE]
@@ -238,17 +239,17 @@ def forgetful(plan: Plan) -> Plan:
 
 
 def moving(plan: Plan) -> Plan:
-    """Returns the plan with a group that is moved, for some of the seeds."""
+    """Add the offset reset workload for some seeds."""
     if Random(f"resets/{plan.seed}").random() >= MORE_SHARE:
         return plan
     return replace(plan, features=(*plan.features, "resets"))
 
 
 def stalling(plan: Plan) -> Plan:
-    """Returns the plan with outcomes that a leader does not know in time, for some of the seeds.
+    """For some seeds, add disk stalls that make proposals time out.
 
-    It goes on leading meanwhile: followers answer, and their disks stand still. Also, for some, a
-    machine's wall clock is days off for a while.
+    The leader keeps leading, because the followers still respond. Some seeds also get a wall clock
+    that is temporarily days off.
     """
     random = Random(f"stall/{plan.seed}")
     weights, total = dict(plan.weights), sum(plan.weights.values())
@@ -259,21 +260,21 @@ def stalling(plan: Plan) -> Plan:
     if weights and random.random() < OFF_BY_DAYS_SHARE:
         weights[OFF_BY_DAYS] = total * random.choice((0.2, 0.5))
     if weights and "pops" in plan.features and random.random() < STALL_SHARE:
-        weights["clock-jump"] = total  # receipt handles hold times of wall clocks
+        weights["clock-jump"] = total  # receipt handles contain wall-clock times
     return replace(plan, weights=weights, proposal_timeout_ms=timeout_ms)
 
 
 def installing(plan: Plan) -> Plan:
-    """Returns the plan with snapshots whose installation may take as long as one of gigabytes."""
+    """Draw a snapshot installation time, up to that of a multi-gigabyte snapshot."""
     random = Random(f"install/{plan.seed}")
     return replace(plan, install_s=random.choice((0.01, 0.01, 0.5, 3.0)))
 
 
 def written_back(plan: Plan) -> Plan:
-    """Returns the plan with `flush = "async"` for some of the seeds, and the faults it bears.
+    """For some seeds, use `flush = "async"` with only the faults that it tolerates.
 
-    That is the death of processes, or the loss of power of one follower at a time while everybody
-    else is well: `docs/guarantees.md`.
+    These are process crashes, and power loss on one follower at a time while all other replicas are
+    healthy; see `docs/guarantees.md`.
     """
     random = Random(f"flush/{plan.seed}")
     if random.random() >= ASYNC_SHARE:
@@ -286,10 +287,10 @@ def written_back(plan: Plan) -> Plan:
 
 
 def aim(plan: Plan) -> Plan:
-    """Returns the plan with the schedule `doubt` beside its faults, for some of the seeds.
+    """Add the `doubt` fault schedule for some seeds.
 
-    That needs clients that can flood a leader: those of the raft layer. Appends are short then, so
-    that a replica hears of what is committed before it has all of it.
+    The schedule needs the raft layer's clients, which can flood a leader. Appends are kept small,
+    so that a replica learns the commit index before it has all committed entries.
     """
     if not plan.weights or Random(f"aim/{plan.seed}").random() >= AIMED_SHARE:
         return plan

@@ -1,15 +1,15 @@
-"""Pops: consumers that share every queue, with filters, order, extensions and dead letters.
+"""Pop workload: shared queues with filters, ordering, lease renewal and dead letters.
 
-Their rules are judged here, as no history of a group with owners can say them:
+The history checkers assume that each queue has one owner, so the pop invariants are checked here:
 
-    P1  what is out is nobody else's: no pop gives out a message while another has it for certain
-    P2  what is acknowledged never comes again
-    P3  in order, nothing comes while something earlier of its queue is out for certain
-    P4  what matches is acknowledged or a dead letter in the end, once, and not both
-    P5  each delivery has a receipt handle of its own, and an older one ends nothing
+    P1  A message is not delivered while it is definitely leased.
+    P2  An acknowledged message is never redelivered.
+    P3  With ordering, no message overtakes a definitely leased one in its queue.
+    P4  Each matching message ends up acknowledged or dead-lettered once, not both.
+    P5  Each delivery has a unique receipt handle, and a stale handle has no effect.
 
-*For certain*: from the answer that gave it out to the time after the request at which it may be
-visible again. A pop takes effect somewhere between its request and its answer.
+A pop takes effect between its request and its response. A message is therefore *definitely leased*
+from the response until the request time plus the invisible duration.
 """
 
 from __future__ import annotations
@@ -40,17 +40,18 @@ from jepsen_tests.sim.world import LivenessError, definite
 POPS = "sim-pops"
 GROUP = "sim-pop-group"
 TAGS = ("a", "b")
-CLOCK_S = 0.002  # two clocks of whole milliseconds
+CLOCK_S = 0.002  # rounding error of two millisecond clocks
 PAUSE_S = 0.05
 
-Place = tuple[int, int]  # queue and offset
+Place = tuple[int, int]  # (queue ID, offset)
 
 
 @dataclass(slots=True)
 class Out:
-    """One delivery: out for certain in `[begin_s, end_s)`, while it is the last one.
+    """The latest delivery of a message, definitely leased in `[begin_s, end_s)`.
 
-    While it is being acknowledged nobody else gets it, but what follows it may come.
+    While its ack is in flight, the message must not be redelivered, but later messages may be
+    delivered.
     """
 
     begin_s: float
@@ -61,7 +62,7 @@ class Out:
 
 @dataclass(slots=True)
 class Judge:
-    """Knows what is out and what is acknowledged."""
+    """The oracle for P1, P2, P3 and P5, which tracks leases and acknowledgements."""
 
     violated: Any
     in_order: bool
@@ -70,62 +71,64 @@ class Judge:
     handles: dict[Place, list[int]] = field(default_factory=dict)  # pop times
 
     def handed(self, place: Place, pop_ms: int) -> None:
-        """A message has got a receipt handle."""
+        """Record a new receipt handle and check that it is unique (P5)."""
         known = self.handles.setdefault(place, [])
         if pop_ms in known:
-            self.violated("P5", f"{place} has one handle for two deliveries, of {pop_ms}")
+            self.violated("P5", f"{place}: two deliveries share the receipt handle {pop_ms}")
         known.append(pop_ms)
 
     def is_old(self, place: Place, pop_ms: int) -> bool:
-        """Whether a message has got another handle since."""
+        """Return whether the message has a newer receipt handle."""
         return pop_ms < max(self.handles[place])
 
     def ended_by_old(self, place: Place, asked_s: float, now_s: float) -> None:
-        """An acknowledgement with an old handle was accepted; then it was done with before."""
+        """Check that an accepted ack with a stale handle did not end a lease (P5)."""
         out = self.out.get(place)
         is_out = out is not None and out.begin_s <= asked_s and now_s < out.end_s - CLOCK_S
         if out is not None and is_out and not out.is_ending:
-            self.violated("P5", f"an old handle has ended the delivery {out.attempt} of {place}")
+            self.violated("P5", f"a stale handle acknowledged delivery {out.attempt} of {place}")
 
     def given(self, place: Place, asked_s: float, now_s: float, invisible_s: float) -> None:
-        """A pop that was asked for at that time has just given a message out."""
+        """Record a delivery and check P1, P2 and P3."""
         before = self.out.get(place)
         if before is not None and before.begin_s <= asked_s and now_s < before.end_s - CLOCK_S:
             self.violated(
                 "P1",
-                f"{place} was given out again by a pop of {asked_s:.3f} to {now_s:.3f}; "
-                f"it was out until {before.end_s:.3f}",
+                (
+                    f"{place} was redelivered by a pop from {asked_s:.3f} to {now_s:.3f} "
+                    f"while leased until {before.end_s:.3f}"
+                ),
             )
         done_s = self.done.get(place)
         if done_s is not None and done_s < asked_s:
-            self.violated("P2", f"{place} came again after its acknowledgement at {done_s:.3f}")
+            self.violated("P2", f"{place} was redelivered after its ack at {done_s:.3f}")
         if self.in_order:
             for (queue, offset), earlier in self.out.items():
                 holds = queue == place[0] and offset < place[1] and not earlier.is_ending
                 if holds and earlier.begin_s <= asked_s and now_s < earlier.end_s - CLOCK_S:
-                    self.violated("P3", f"{place} came while {offset} was out")
+                    self.violated("P3", f"{place} was delivered while offset {offset} was leased")
         attempt = 1 if before is None else before.attempt + 1
         self.out[place] = Out(now_s, asked_s + invisible_s, attempt)
 
     def unknown(self, place: Place) -> None:
-        """Something is asked for that may make a message visible: nothing is certain now."""
+        """Mark a lease as uncertain because a request may make the message visible."""
         if place in self.out:
             self.out[place].end_s = 0.0
 
     def kept(self, place: Place, asked_s: float, now_s: float, invisible_s: float) -> None:
-        """A message stays out for longer."""
+        """Record a lease renewal."""
         if place in self.out:
             self.out[place] = Out(now_s, asked_s + invisible_s, self.out[place].attempt)
 
     def ending(self, place: Place) -> None:
-        """An acknowledgement is asked for."""
+        """Record that an ack is in flight."""
         if place in self.out:
             self.out[place].is_ending = True
 
     def acknowledged(self, place: Place, now_s: float) -> bool:
-        """A message is done with; returns whether it was out until then, for certain.
+        """Record an ack and return whether the message was still definitely leased.
 
-        Later it may have been a dead letter already, which is as good an end.
+        After the lease expires, the message may already be dead-lettered, which is also valid.
         """
         self.done.setdefault(place, now_s)
         out = self.out.pop(place, None)
@@ -133,7 +136,7 @@ class Judge:
 
 
 class _OrderedPopper(Popper):
-    """Asks for messages in order, as clients that receive FIFO messages do."""
+    """A popper that requests ordered delivery, as FIFO consumers do."""
 
     async def _ask(
         self, source: Any, code: RequestCode, ext: dict[str, str], **times: float
@@ -144,7 +147,7 @@ class _OrderedPopper(Popper):
 
 
 class Pops(Feature):
-    """Producers with tags, and a group that pops what it wants."""
+    """Producers of tagged messages and a consumer group that pops with a filter."""
 
     topics = (POPS,)
 
@@ -157,21 +160,21 @@ class Pops(Feature):
         violated = self.world.oracle.violated
         if self.world.plan.clocks_jump:
 
-            def violated(rule: str, text: str) -> None:  # times are those of the leader's clock
+            def violated(rule: str, text: str) -> None:  # P1 and P3 depend on the leader's clock
                 if rule in ("P2", "P5"):
                     self.world.oracle.violated(rule, text)
 
         self._judge = Judge(violated, self._in_order)
-        self._sent: dict[int, str] = {}  # acknowledged values, and their tags
-        self._seen: set[int] = set()  # values that are done with, as far as anybody knows
-        self._acknowledged: set[int] = set()  # for certain
-        self._old: list[ReceivedMessage] = []  # with the handles that they had
+        self._sent: dict[int, str] = {}  # tag of each acknowledged send, by value
+        self._seen: set[int] = set()  # values that may have been acked
+        self._acknowledged: set[int] = set()  # values definitely acked
+        self._old: list[ReceivedMessage] = []  # copies that keep their old handles
         self._settling = False
         self._is_over = False
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Makes topic and group, and lets the members begin."""
+        """Create the topic and the consumer group, and start the consumers."""
         client = self.clients.clients[0]
         await client.process.spawn(self._prepare(client))
         for number, client in enumerate(self.clients.clients[:2]):
@@ -199,7 +202,7 @@ class Pops(Feature):
             await admin.close()
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
-        """One producer a client."""
+        """Return one producer per client."""
         return [(client, self._produce(client, until)) for client in self.clients.clients]
 
     async def _produce(self, client: Client, until: float) -> None:
@@ -272,7 +275,7 @@ class Pops(Feature):
     async def _receive(
         self, consumer: AsyncSimpleConsumer, count: int, invisible_s: float
     ) -> list[ReceivedMessage]:
-        """Pops; a call asks several times, so what counts is when the last question began."""
+        """Receive messages; leases count from the start of the last pop request."""
         loop, asked_s = self.world.loop, 0.0
         pop = consumer._popper.pop
 
@@ -292,14 +295,14 @@ class Pops(Feature):
         return found
 
     async def _try_old(self, consumer: AsyncSimpleConsumer) -> None:
-        """Acknowledges with a handle whose message has got another one since."""
+        """Try to acknowledge a message with a stale receipt handle."""
         judge, loop = self._judge, self.world.loop
         old = next((had for had in self._old if judge.is_old(_place(had), _pop_ms(had))), None)
         if old is None:
             return
         self._old.remove(old)
         asked_s = loop.time()
-        with contextlib.suppress(DLedgerError):  # as it must be, unless it is done with
+        with contextlib.suppress(DLedgerError):  # must fail unless the message is finished
             await consumer.ack(old)
             judge.ended_by_old(_place(old), asked_s, loop.time())
 
@@ -312,7 +315,7 @@ class Pops(Feature):
                 had = msgspec.structs.replace(message, properties=dict(message.properties))
                 self._old.append(had)
             if choice < 0.2:
-                return  # forgotten: it comes again
+                return  # no ack, so the message is redelivered
             if choice < 0.4:
                 seconds = random.choice((0.0, 0.5, 3.0))
                 asked_s = loop.time()
@@ -332,24 +335,24 @@ class Pops(Feature):
         except DLedgerError as error:
             self._judge.unknown(place)
             if not definite(error):
-                self._seen.add(value_of(message.body))  # perhaps it is: then it never comes again
+                self._seen.add(value_of(message.body))  # the ack may have applied
             return
         if self._judge.acknowledged(place, loop.time()):
             self._acknowledged.add(value_of(message.body))
         self._seen.add(value_of(message.body))
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- final checks ---
 
     async def settle(self) -> None:
-        """Waits until every message is acknowledged or a dead letter (P4)."""
+        """Wait until every message is acknowledged or dead-lettered (P4)."""
         self._settling = True
         deadline = self.deadline()
         while missing := self._missing():
             if self.world.loop.time() > deadline:
                 self._is_over = True
                 raise LivenessError(
-                    f"P4: {len(missing)} messages are neither acknowledged nor dead, such as "
-                    f"{min(missing)}"
+                    f"P4: {len(missing)} messages are neither acknowledged nor "
+                    f"dead-lettered, such as {min(missing)}"
                 )
             await asyncio.sleep(0.2)
         self._is_over = True
@@ -357,10 +360,10 @@ class Pops(Feature):
         letters = Counter(self.stored_in(DEAD_LETTER_PREFIX + GROUP))
         both = self._acknowledged & self.values_in(DEAD_LETTER_PREFIX + GROUP)
         if both:
-            self.world.oracle.violated("P4", f"acknowledged, and dead letters: {sorted(both)[:3]}")
+            self.world.oracle.violated("P4", f"both acked and dead-lettered: {sorted(both)[:3]}")
         twice = sorted(value for value, count in letters.items() if count > 1)
         if twice:
-            self.world.oracle.violated("P4", f"dead letters twice: {twice[:3]}")
+            self.world.oracle.violated("P4", f"dead-lettered twice: {twice[:3]}")
 
     def _missing(self) -> set[int]:
         wanted = {value for value, tag in self._sent.items() if self._tag in ("*", tag)}

@@ -1,8 +1,8 @@
-"""A group that is moved while replicas come and go. What it has stored is known exactly.
+"""Workload that resets a consumer group's offset while replicas fail and recover.
 
-One client asks one thing after the other, each of any replica. As soon as an answer is missing
-nobody knows what is stored; it goes on with another group then. Rule `offset-moved`: what was
-acknowledged last is what is stored.
+One client sends requests sequentially to random replicas, so the stored offset is known exactly.
+After an unknown outcome the client switches to a new consumer group. Invariant `offset-moved`: the
+stored offset is the last acknowledged offset.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ EARLIEST, LATEST = 0, -1
 
 
 class Resets(Feature):
-    """Commits and resets of one group after the other, in one queue."""
+    """Offset commits and resets on one queue, for one consumer group at a time."""
 
     def __init__(self, clients: Clients) -> None:
         super().__init__(clients)
         self._remoting = RemotingClient()
         self._random: Random = self.random("resets")
         self._group = ""
-        self._stored = 0  # what the group must have
+        self._stored = 0  # expected offset of the group
         self._until = 0.0
 
     def work(self, until: float) -> list[tuple[Client, Coroutine[Any, Any, None]]]:
-        """One process of the first client."""
+        """Return a single task on the first client."""
         return [(self.clients.clients[0], self._run(until))]
 
     async def _run(self, until: float) -> None:
@@ -57,14 +57,14 @@ class Resets(Feature):
         await self._remoting.close()
 
     def _is_over(self) -> bool:
-        """Whether it is time to end. Faults are mended only after that."""
+        """Return whether the load phase has ended. Faults are healed only afterwards."""
         return self.world.loop.time() >= self._until
 
     async def _use(self) -> None:
-        """Moves the group to and fro until the end, or until an answer is missing."""
+        """Commit and reset offsets until the load ends or an outcome is unknown."""
         random = self._random
         while not self._is_over():
-            # Who is away misses how a reset ends, and learns nothing of it from later ones.
+            # An absent replica must miss the end of a reset, with no later reset to correct it.
             if not self.world.absent and random.random() < 0.4:
                 await self._move()
             elif random.random() < 0.3:
@@ -79,7 +79,7 @@ class Resets(Feature):
             await asyncio.sleep(random.expovariate(8.0))
 
     async def _move(self) -> None:
-        """Resets the group; its member commits just before, and follows after a while."""
+        """Reset the offset right behind a commit, then complete the reset after a delay."""
         random = self._random
         host = self._any()
         before = asyncio.ensure_future(self._send_commit(self._stored + 1, host))
@@ -90,24 +90,24 @@ class Resets(Feature):
             answer = await self._ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, fields, host)
         finally:
             await asyncio.wait({before})
-            before.exception()  # seen, also if the reset has failed
+            before.exception()  # mark as retrieved, even if the reset failed
         before.result()
         [self._stored] = decode_offset_table(answer.body).values()
         await self._check()
         await asyncio.gather(*map(self._look, self.world.hosts.values()))
         if random.random() < 0.5:
-            await self._send_commit(self._stored + 5)  # of a member that has not heard of it
+            await self._send_commit(self._stored + 5)  # a consumer unaware of the reset
         for _ in range(random.randrange(30)):
             if not self.world.absent:
                 await asyncio.sleep(0.05)
         await self._follow()
 
     async def _follow(self) -> None:
-        """Pulls from where the group was moved; if that is gone meanwhile, commits it."""
+        """Complete the reset by pulling from the new offset, or else by committing it."""
         tries = 0
         while not self._has_followed():
             if self._is_over():
-                raise DLedgerError("nobody leads")
+                raise DLedgerError("the offset reset did not complete before the load ended")
             tries += 1
             leader = self.world.leader()
             if tries % 5 == 0:
@@ -121,7 +121,7 @@ class Resets(Feature):
         self._stored = offset
 
     async def _commit_both(self) -> None:
-        """Two commits come right after one another; whatever gathers them, the last one counts."""
+        """Send two commits back to back; the last must win even if they are batched."""
         leader = self.world.leader()
         if leader is None:
             return
@@ -140,7 +140,7 @@ class Resets(Feature):
             await asyncio.sleep(0)
         answers = await asyncio.gather(*sent, return_exceptions=True)
         if any(isinstance(answer, BaseException) or answer.code for answer in answers):
-            raise DLedgerError("nobody knows which of two commits counts")
+            raise DLedgerError("the outcome of two concurrent commits is unknown")
         self._stored = offsets[-1]
 
     async def _send_commit(self, offset: int, host: Host | None = None) -> None:
@@ -149,13 +149,13 @@ class Resets(Feature):
         )
 
     async def _pull_late(self) -> None:
-        """A pull comes that was sent before the last commit."""
+        """Send a pull that carries an offset older than the last commit."""
         leader = self.world.leader()
         if leader is not None and self._stored:
             await self._pull(leader, self._group, committed=self._stored - 1)
 
     async def _look(self, host: Host) -> None:
-        """Somebody pulls from a replica, which looks at what it knows of resets."""
+        """Pull from a replica to make it consult its pending resets."""
         with contextlib.suppress(DLedgerError):
             await self._pull(host, "sim-onlookers")
 
@@ -184,12 +184,12 @@ class Resets(Feature):
         self.world.trace.note("resets", f"{self._group} is at {found}")
         if found != self._stored:
             self.world.oracle.violated(
-                "offset-moved", f"{self._group} is at {found}, and was put to {self._stored}"
+                "offset-moved", f"{self._group} has offset {found}, expected {self._stored}"
             )
             self._stored = found
 
     def _has_followed(self) -> bool:
-        """Whether it is certain that no reset is pending: then commits count again."""
+        """Return whether the leader has no pending reset, so commits apply again."""
         leader = self.world.leader()
         if leader is None:
             return False
@@ -206,10 +206,10 @@ class Resets(Feature):
     async def _ask(
         self, code: RequestCode, fields: dict[str, object], host: Host | None = None
     ) -> Command:
-        """Asks a replica, which asks the leader.
+        """Send a request to a replica, which forwards it to the leader.
 
         Raises:
-            DLedgerError: What it came to is not known.
+            DLedgerError: The outcome is unknown.
         """
         while True:
             address = f"{(host or self._any()).address}:{PORT}"
@@ -218,7 +218,7 @@ class Resets(Feature):
             except DLedgerError as error:
                 if self._is_over() or not definite(error):
                     raise
-                await asyncio.sleep(REST_S)  # it was not even asked
+                await asyncio.sleep(REST_S)  # the request was definitely not applied
                 host = None
             else:
                 if answer.code:

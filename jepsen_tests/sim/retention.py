@@ -1,6 +1,7 @@
-"""What retention and the deletion of topics drop: written down while it is still there, and judged.
+"""Tracking of the messages that retention and topic deletion remove.
 
-The final reads show only what is left, and the checkers want to know what there was.
+The checkers need the complete log, but the final reads see only the remaining messages. Messages
+are therefore added to the history just before deletion, and their age is checked.
 """
 
 from __future__ import annotations
@@ -22,39 +23,34 @@ from jepsen_tests.sim.world import World
 from store.state.keys import CHUNK_UNITS
 
 _DROPPING = (CommandType.TRIM_QUEUES, CommandType.DELETE_TOPIC)
-HOLES = 1 << 26  # processes that exist only to fill them
-_LOOK_S = 0.2  # how exactly it is known when the log grew
+HOLES = 1 << 26  # first process ID of the synthetic appends that fill offset gaps
+_LOOK_S = 0.2  # precision of the log growth samples
 
 
 def value_of(data: memoryview) -> int:
-    """Returns the number in a stored message."""
+    """Return the value in a stored message."""
     return _value_of(bytes(data))
 
 
-@functools.lru_cache(maxsize=1024)  # every replica has the same ones
+@functools.lru_cache(maxsize=1024)  # all replicas store the same bytes
 def _value_of(data: bytes) -> int:
     return int.from_bytes(decode_stored(data, verify_crc=True).body[:8], "big")
 
 
 class Dropped:
-    """Looks at each entry that drops messages, before the first replica applies it."""
+    """An observer of deleting entries, run before the first replica applies them."""
 
     def __init__(self, world: World, topics: Callable[[], Sequence[str]]) -> None:
-        """Begins to watch.
-
-        Args:
-            world: Of the run.
-            topics: Returns the topics whose messages hold values.
-        """
+        """Start observing. `topics` returns the topics whose messages carry values."""
         self._world = world
         self._topics = topics
-        self._newest = 0  # the last such entry seen
-        self._grown: list[tuple[int, float]] = []  # how long the log was, and when
+        self._newest = 0  # index of the last deleting entry seen
+        self._grown: list[tuple[int, float]] = []  # (log end offset, time) samples
         self.count = 0
-        self.ended: dict[str, int] = {}  # queues of deleted topics, and where they would go on
+        self.ended: dict[str, int] = {}  # next offset of each deleted queue
         self._holes = 0
         self.values: dict[str, set[int]] = {}  # by topic
-        self._is_judged = "disk-full" not in world.plan.weights  # that drops what is young
+        self._is_judged = "disk-full" not in world.plan.weights  # a full disk deletes early
         if world.plan.retention_s:
             world.watchers.append(self._sample)
 
@@ -67,11 +63,11 @@ class Dropped:
             self._grown[-1] = (end, self._world.loop.time())
 
     def drops(self, entry: Any) -> bool:
-        """Whether an entry drops messages."""
+        """Return whether an entry deletes messages."""
         return entry.body[0] in _DROPPING
 
     def look(self, entries: Sequence[Any], store: Any, log: Any) -> None:
-        """Takes note of what the entries drop, if a replica applies them as the first one."""
+        """Record the messages that the entries delete, once per entry."""
         for entry in entries:
             if entry.body[0] in _DROPPING and entry.index > self._newest:
                 self._newest = entry.index
@@ -88,9 +84,10 @@ class Dropped:
                                 self._skip(command.name, place[1], high)
 
     def _skip(self, topic: str, queue_id: int, high: int) -> None:
-        """A deleted topic's queue goes on at the next full chunk: what is between was never sent.
+        """Fill the offset gap after a topic deletion with a synthetic append.
 
-        To the checkers it was, for they know only logs without holes.
+        A re-created queue continues at the next chunk boundary, but the checkers require logs
+        without gaps.
         """
         begin = -(-high // CHUNK_UNITS) * CHUNK_UNITS
         name, now = queue_name(topic, BROKER_NAME, queue_id), self._world.now_ns()
@@ -122,7 +119,7 @@ class Dropped:
         try:
             values = [value_of(log.read(unit.physical_offset, unit.size_bytes)) for unit in units]
         except DLedgerError:
-            return  # a replica that catches up has the state, not the log
+            return  # a replica restored from a snapshot may lack this part of the log
         self.values.setdefault(topic.name, set()).update(values)
         self.count += len(units)
         if is_dead:
@@ -145,7 +142,7 @@ class Dropped:
             self._judge_age(name, low, [unit.physical_offset for unit in units])
 
     def _judge_age(self, name: str, low: int, places: list[int]) -> None:
-        """The newest of them lay in the log for as long as was promised."""
+        """Check that the newest deleted message was kept for the retention time."""
         at = bisect_right(self._grown, (places[-1], float("inf"))) - 1
         if at < 0:
             return
@@ -153,8 +150,11 @@ class Dropped:
         if age_s < self._world.plan.retention_s - _LOOK_S:
             self._world.oracle.violated(
                 "retained",
-                f"{name}: offset {low + len(places) - 1} is dropped at an age of {age_s:.1f} s at "
-                f"most; {self._world.plan.retention_s:g} s were promised",
+                (
+                    f"{name}: offset {low + len(places) - 1} was deleted after at most "
+                    f"{age_s:.1f} s; the retention time is "
+                    f"{self._world.plan.retention_s:g} s"
+                ),
             )
 
 

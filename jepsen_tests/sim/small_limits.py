@@ -1,6 +1,7 @@
-"""Limits of the product, made small: what takes thousands of messages elsewhere takes five here.
+"""Lowered production limits, so that a few messages reach the boundary cases.
 
-And what looks after topics comes within a run, not after it. A snapshot's bytes are the seed's.
+Topic maintenance also runs often enough to occur within a run, and LMDB pages are zeroed so that
+snapshots are deterministic.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from broker.pull import handler
 from broker.topics import changes
 from store.state import garbage_collection, lmdb_env
 
-# Each decides only how much is looked at, taken or removed at once.
+# These limits only bound the work done in one step.
 _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
     (selection, "UNITS_SCANNED_MAX", 6),
     (selection, "MESSAGES_TESTED_MAX", 4),
@@ -33,13 +34,13 @@ _ALWAYS = (
     (changes, "CHECK_S", 0.4),
     (changes, "QUIET_S", 0.4),
     (lmdb_env, "CLEARS_PAGES", True),
-    (lmdb_env, "_USES_PER_LOOK", 1 << 30),  # it would look at the memory of the real process
+    (lmdb_env, "_USES_PER_LOOK", 1 << 30),  # the check reads real memory usage
 )
 
 
 @contextmanager
 def small_limits(seed: int) -> Iterator[None]:
-    """Makes some of them small, for the time of the block."""
+    """Lower a seed-dependent subset of the limits for the duration of the context."""
     random = Random(f"limits/{seed}")
     share = random.choice((0.0, 0.5, 1.0))
     chosen = [*_ALWAYS, *(limit for limit in _SMALL if random.random() < share)]

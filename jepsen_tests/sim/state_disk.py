@@ -1,10 +1,9 @@
-"""The real part of a machine's disk: LMDB state, snapshots and markers, in a directory in memory.
+"""Fault injection for real files: LMDB state, snapshots and markers.
 
-What the CommitLog writes goes to a simulated file system. The rest is made of small files which the
-product opens, renames and removes itself, so the faults of the machine's disk have to come between
-it and the operating system: Python tells an audit hook of each such call before it is made, and the
-hook may raise. So a crash point or a full disk can hit any step of an installation, of a snapshot
-or of a start, and a process that is dead changes nothing any more.
+The CommitLog uses a simulated file system. All other files are real, in an in-memory directory, and
+the production code opens, renames and removes them directly. A Python audit hook intercepts each of
+these calls and may raise. A crash or a full disk can therefore hit any step of a snapshot, an
+installation or a startup, and a dead process can no longer change files.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from typing import Any, Final, NoReturn
 from store.state import lmdb_env
 from store.state.lmdb_env import DATA_FILE, LmdbEnvironment
 
-# Event, and which of its arguments is the path that changes.
+# Audit events, each with the index of the argument that names the changed path.
 _EVENTS: Final = {
     "open": 0,
     "os.mkdir": 0,
@@ -36,7 +35,7 @@ Called = Callable[[str, Path], None]
 
 
 class _Gate:
-    """Who is asked before something below a directory changes; one run at a time has one."""
+    """The audit hook and its current directory and callback; one run at a time."""
 
     def __init__(self) -> None:
         self.root = ""
@@ -44,7 +43,7 @@ class _Gate:
         self.is_hooked = False
 
     def hook(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Is told by Python of everything that may be worth it."""
+        """Invoke the callback if the audit event changes a watched path."""
         at = _EVENTS.get(event)
         if at is None or self.called is None:
             return
@@ -61,13 +60,13 @@ _gate = _Gate()
 
 @contextmanager
 def watched(root: Path, called: Called) -> Iterator[None]:
-    """Has every change below a directory announced, for the time of the block.
+    """Invoke `called` before each change under `root` while the context is active.
 
-    How full the real disk is stays hidden meanwhile: replicas tell each other, and it is no seed's.
+    Real disk usage is hidden meanwhile, because replicas exchange it and it is not deterministic.
     """
     if not _gate.is_hooked:
         _gate.is_hooked = True
-        sys.addaudithook(_gate.hook)  # for good: there is no way to remove one
+        sys.addaudithook(_gate.hook)  # audit hooks cannot be removed
     before, state = (_gate.root, _gate.called), vars(lmdb_env)
     allocate, disk_usage = state["allocate"], shutil.disk_usage
     _gate.root, _gate.called = f"{root}{os.sep}", called
@@ -80,18 +79,18 @@ def watched(root: Path, called: Called) -> Iterator[None]:
 
 
 def _extend(file: int, size_bytes: int) -> None:
-    """Extends a file but takes no space, which is faster: a simulated disk says what is full."""
+    """Extend a file sparsely, which is faster; the simulated disk accounts for space."""
     os.ftruncate(file, max(size_bytes, os.fstat(file).st_size))
 
 
 def _unknown_usage(path: Path) -> NoReturn:
-    """Fails, so that a broker reckons with what the simulated disk of its log says."""
+    """Fail, so that the broker uses the free space of its simulated log disk."""
     raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS), str(path))
 
 
 @contextmanager
 def unwatched() -> Iterator[None]:
-    """Lets the harness itself change files."""
+    """Suspend the hook so that the harness can change files."""
     before, _gate.called = _gate.called, None
     try:
         yield
@@ -100,21 +99,21 @@ def unwatched() -> Iterator[None]:
 
 
 def needs_room(event: str, path: Path) -> bool:
-    """Whether a full disk hinders a change: new names and longer files, not what is overwritten."""
+    """Return whether a change needs free space: it creates a name or grows a file."""
     if event == "os.mkdir":
         return True
     return event == "open" and (path.name == DATA_FILE or not path.exists())
 
 
 def no_room(path: Path) -> OSError:
-    """Returns what the operating system says then."""
+    """Return the ENOSPC error for a path."""
     return OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
 def guard(environment: LmdbEnvironment, called: Callable[[], None]) -> None:
-    """Has `called` before each write transaction, whose pages no audit hook sees.
+    """Invoke `called` before each LMDB write transaction, which audit hooks miss.
 
-    It may raise `DiskFullError`, as when the file has to grow just then, or `PowerLossError`.
+    The callback may raise `DiskFullError` or `PowerLossError`.
     """
     write = environment.write
 

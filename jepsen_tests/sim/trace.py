@@ -1,4 +1,4 @@
-"""The run's story: a fingerprint always, a readable text when asked for."""
+"""The event trace of a run: always a fingerprint, optionally also readable text."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 from jepsen_tests.sim.loop import START_S, VirtualLoop
 
-LINKS = "links"  # healed, all of them
+LINKS = "links"  # event: all links are healed
 DISKS = "disks"
 
 
 @dataclass(slots=True)
 class Trouble:
-    """A fault: since when, what, and until when; `ends_with` names what ends it."""
+    """An injected fault and its time span; `ends_with` names the event that ends it."""
 
     begin_s: float
     text: str
@@ -23,7 +23,7 @@ class Trouble:
 
 
 class Trace:
-    """Notes what happens. Two runs of one seed have the same digest."""
+    """A recorder of events. Two runs of the same seed have the same digest."""
 
     def __init__(self, loop: VirtualLoop, write: Callable[[str], None] | None = None) -> None:
         self._loop = loop
@@ -32,10 +32,10 @@ class Trace:
         self.faults: list[Trouble] = []
         self._lasting: list[Trouble] = []
         self.counts: dict[str, int] = {}
-        self.hidden = ""  # a path that differs from run to run
+        self.hidden = ""  # run-specific path to strip from lines
 
     def note(self, who: str, what: str) -> None:
-        """Adds a line."""
+        """Add a line to the trace."""
         if self.hidden:
             what = what.replace(self.hidden, "")
         line = f"{self._loop.time() - START_S:9.4f} {who:<14} {what}"
@@ -44,13 +44,13 @@ class Trace:
             self.write(line)
 
     def fault(self, kind: str, what: str, *, seconds: float = 0.0, ends_with: str = "") -> None:
-        """Adds a fault.
+        """Record an injected fault.
 
         Args:
-            kind: What it is called in plans.
-            what: Whom it hits, and how.
-            seconds: How long it lasts.
-            ends_with: Or what ends it; see `over`.
+            kind: The fault's name in plans.
+            what: The target and parameters.
+            seconds: The duration, if known in advance.
+            ends_with: Otherwise, the event that ends the fault; see `end_faults`.
         """
         self.counts[kind] = self.counts.get(kind, 0) + 1
         begin_s = round(self._loop.time() - START_S, 4)
@@ -62,7 +62,7 @@ class Trace:
         self.note("FAULT", trouble.text)
 
     def over(self, what: str) -> None:
-        """Ends the faults that last until this happens: a replica's start, or `LINKS` healed."""
+        """End the faults that last until an event: a replica name, `LINKS` or `DISKS`."""
         if self._lasting:
             now_s = round(self._loop.time() - START_S, 4)
             for trouble in self._lasting:
@@ -71,7 +71,7 @@ class Trace:
             self._lasting = [trouble for trouble in self._lasting if trouble.end_s is None]
 
     def digest(self, checksum: int) -> str:
-        """Returns the fingerprint of everything noted and delivered."""
+        """Return the fingerprint of the trace and the network checksum."""
         combined = self._digest.copy()
         combined.update(b"%d" % checksum)
         return combined.hexdigest()

@@ -1,4 +1,4 @@
-"""Judges a run's history with the log checker."""
+"""Verification of a run's history with the log checker."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from jepsen_tests.checkers import judge_records
 from jepsen_tests.history import AnyRecord, Meta, Record
 from jepsen_tests.sim.oracle import Violation
 
-# A member that is cut off goes on with what it has; so long, with the longest cut.
+# A partitioned consumer keeps its queues, so ownership may overlap for the longest partition.
 TWO_OWNERS_MS = 60_000
 
 
 def judge(
     history: Sequence[Record], *, nodes: list[str], start_s: float, finished: bool
 ) -> list[Violation]:
-    """Returns the rules that the history breaks.
+    """Return the violations in a history.
 
     Args:
-        history: Everything that clients did and saw.
-        nodes: Who owes a final read.
-        start_s: When the run began, on the virtual clock.
-        finished: The run came to its final reads; without them nothing is expected of them.
+        history: All client operations and observations.
+        nodes: The replicas that must have a final read.
+        start_s: The virtual time at which the run started.
+        finished: Whether the run reached its final reads; if not, none are required.
     """
     meta = Meta(
         workload="W1",
