@@ -1,1 +1,1 @@
-"""This replica among others: who leads, who is told, and what is handed to the leader."""
+"""A replica's role in the cluster: plan, Raft setup, leadership and registration."""

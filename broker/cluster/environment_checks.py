@@ -1,4 +1,4 @@
-"""What is wrong around a replica although it runs, said in the log with what helps."""
+"""Warnings about questionable settings, unreachable addresses, clock skew and certificates."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ FIRST_LOOK_S, LOOK_S = 5.0, 60.0
 
 
 class ClockQuestions(Protocol):
-    """Asks other replicas for their time; `PeerQuestions` does."""
+    """Source of other replicas' clock skew. Implemented by `PeerStatusClient`."""
 
     async def clock_ahead(self, replica_id: str, clock: Clock) -> tuple[float, float] | None:
-        """Returns how far a replica's clock is ahead, and how well that is known, in ms."""
+        """Return how far a replica's clock is ahead, and the error bound, both in ms."""
         ...
 
 
@@ -37,14 +37,16 @@ async def watch_surroundings(
     clocks_ahead_s: dict[str, float] | None = None,
     expiry: ExpiryWatch | None = None,
 ) -> None:
-    """Looks at the addresses once, and again and again at certificates and, leading, at clocks.
+    """Check the settings once, then check certificates and clocks periodically.
+
+    Only the leader checks clocks.
 
     Args:
-        config: Of this replica.
-        raft: Its part in the group.
-        clock: This replica's.
-        clocks_ahead_s: Gets how far others are ahead, by replica.
-        expiry: Looks at the certificates, which may serve the Raft port only.
+        config: This replica's configuration.
+        raft: This replica's Raft node.
+        clock: This replica's clock; the system clock if None.
+        clocks_ahead_s: Updated with the measured skew of each other replica.
+        expiry: Checks certificate expiry. The certificates may be in use on the Raft port only.
     """
     warn_doubtful(config)
     await asyncio.to_thread(warn_hidden, config)
@@ -78,30 +80,35 @@ async def watch_surroundings(
 
 
 def warn_doubtful(config: BrokerConfig) -> None:
-    """Warns of settings that work, but hardly as they were meant."""
+    """Warn about settings that are valid but probably unintended."""
     if not config.data_directory.is_absolute():
         logger.warning(
-            "data_directory = %s is relative, and means %s here: write the full path, or a "
-            "start from another folder begins without data",
+            (
+                "data_directory = %s is relative and resolves to %s: use an absolute "
+                "path, or the replica will start without data from another working "
+                "directory"
+            ),
             config.data_directory,
             config.data_directory.absolute(),
         )
     if not config.nameservers:
-        logger.warning("nameservers is empty: clients do not find this replica")
+        logger.warning("nameservers is empty: clients cannot find this replica")
     if len(config.replicas) == 2:
-        logger.warning("a group of two replicas stops when one is lost: use three")
+        logger.warning("a broker group of two replicas stops when one is lost: use three")
     if settled := changed_settled(config):
-        logger.warning("leave these settings out, their defaults fit: %s", ", ".join(settled))
+        logger.warning(
+            "remove these settings, their defaults are recommended: %s", ", ".join(settled)
+        )
 
 
 def warn_hidden(config: BrokerConfig) -> None:
-    """Warns if others are told an address on which this replica does not listen."""
+    """Warn if this replica advertises an address on which it does not listen."""
     listening = config.listen_host
     host = config.advertised_address(config.port)[0]
     if is_hidden(listening, host):
         logger.warning(
-            "clients are told the address %s, but this replica listens on %s: unless a port "
-            'mapping connects the two, set listen_host = "%s"',
+            "the address advertised to clients is %s, but this replica listens on %s: unless a "
+            'port mapping connects the two, set listen_host = "%s"',
             host,
             listening,
             host,
@@ -118,7 +125,7 @@ def warn_hidden(config: BrokerConfig) -> None:
 
 
 class ClockWatch:
-    """Warns of clocks that differ, once until they agree again."""
+    """Monitor of clock skew. Warns once per replica until its clock agrees again."""
 
     def __init__(
         self,
@@ -132,7 +139,7 @@ class ClockWatch:
         self._warned: set[str] = set()
 
     async def look(self, replica_ids: list[str]) -> None:
-        """Asks replicas for their time."""
+        """Measure the clock skew of the given replicas and drop the values of all others."""
         for gone in self._ahead_s.keys() - set(replica_ids):
             del self._ahead_s[gone]
         for replica_id in replica_ids:

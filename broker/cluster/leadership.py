@@ -1,4 +1,4 @@
-"""Which replica should lead: the preferred one of the group, and another before a stop."""
+"""Leadership transfer to the preferred replica and before a shutdown."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ HAND_OVER_S = 0.5
 
 
 class PreferredLeader:
-    """Decides when the leadership goes back to the preferred replica. Pure.
+    """Policy for returning leadership to the preferred replica. No I/O.
 
-    The replica must have been connected and caught up without interruption for a while: one that
-    comes and goes would otherwise move the leadership each time. Caught up means: it has what was
-    committed at the look before, since under load it never has everything.
+    The replica must stay connected and caught up for `stable_s`; otherwise a flapping replica would
+    cause a transfer each time it returns. It is caught up if it has the entries that were committed
+    at the previous check, because under load it never has all entries.
     """
 
     def __init__(self, replica_id: str, stable_s: float) -> None:
@@ -34,12 +34,12 @@ class PreferredLeader:
     def observe(
         self, now: float, *, commit_index: int, progress: dict[str, dict[str, int]]
     ) -> bool:
-        """Takes a leader's look at its followers; True if it should hand over now.
+        """Record the followers' progress and return whether to transfer leadership now.
 
         Args:
-            now: Monotonic time.
-            commit_index: Of the leader.
-            progress: `RaftNode.peer_progress`; empty on a replica that does not lead.
+            now: The monotonic time.
+            commit_index: The leader's commit index.
+            progress: The result of `RaftNode.peer_progress`; empty on a follower.
         """
         theirs = progress.get(self._replica_id)
         wanted, self._committed_before = self._committed_before, commit_index
@@ -52,7 +52,7 @@ class PreferredLeader:
             self._stable_since = now
         if now - self._stable_since < self._stable_s:
             return False
-        self._stable_since = None  # should it fail, the next attempt waits as long
+        self._stable_since = None  # if the transfer fails, wait another `stable_s`
         return True
 
 
@@ -63,7 +63,7 @@ async def prefer_leader(
     stable_s: float,
     has_room: Callable[[str], Awaitable[bool]],
 ) -> None:
-    """Hands the leadership to the preferred replica whenever it is ready. Runs for ever."""
+    """Transfer leadership to the preferred replica whenever it is ready. Runs forever."""
     preferred = PreferredLeader(replica_id, stable_s)
     while True:
         await asyncio.sleep(min(LOOK_INTERVAL_S, stable_s))
@@ -72,18 +72,18 @@ async def prefer_leader(
             clock.monotonic(), commit_index=raft.commit_index, progress=progress
         ):
             continue
-        # One with a full disk would hand it on again at once.
+        # A replica with a full disk would give up leadership immediately.
         if await has_room(replica_id) and raft.is_serving:
             try:
                 await raft.transfer_leadership(replica_id)
             except DLedgerError as error:
-                logger.info("leadership not handed over: preferred=%s reason=%s", replica_id, error)
+                logger.info("leadership transfer failed: preferred=%s reason=%s", replica_id, error)
 
 
 async def hand_over(raft: RaftView, timeout_s: float = HAND_OVER_S) -> None:
-    """Before a planned stop: lets a follower lead, if there is one that is ready in time."""
+    """Transfer leadership before a planned stop, if a follower is ready in time."""
     if raft.is_serving and raft.peer_progress():
-        # Whatever happens to the replica meanwhile: a stop never waits for longer.
+        # The outer timeout bounds the shutdown even if the transfer never completes.
         with contextlib.suppress(DLedgerError, TimeoutError):
             async with asyncio.timeout(2 * timeout_s):
                 await raft.transfer_leadership(timeout_s=timeout_s)

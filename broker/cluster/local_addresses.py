@@ -1,4 +1,4 @@
-"""Which addresses belong to this machine, and on which of them a server listens."""
+"""Detection of this machine's addresses and selection of a listen address."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ KNOWN_S = 30.0
 
 
 def own_hosts(hosts: Sequence[str]) -> list[str]:
-    """Returns those of a cluster's hosts that are this machine.
+    """Return the hosts that refer to this machine.
 
-    An address is ours if a socket can have it, a name if the machine has it; only if neither finds
-    one, names are looked up.
+    An IP address matches if a socket can bind it. A name matches if it is the machine's host name.
+    DNS is used only if neither test finds a match.
     """
     literal = {host: numeric_address(host) for host in hosts}
     names = [host for host, address in literal.items() if address is None]
     found = {host for host, address in literal.items() if address and _is_own(address)}
     machine = socket.gethostname().lower()
     same = [name for name in names if name.lower() == machine]
-    # host-1 and host-1.example.com; where that fits several, only their addresses tell.
+    # Match host-1 with host-1.example.com. If several names match, only DNS can decide.
     similar = [name for name in names if _first_label(name) == _first_label(machine)]
     if same or len(similar) == 1:
         found.update(same or similar)
@@ -35,18 +35,18 @@ def own_hosts(hosts: Sequence[str]) -> list[str]:
 
 
 def wait_known(host: str, timeout_s: float = KNOWN_S) -> None:
-    """Waits until a host has an address: in a new container, its own may not have one yet."""
+    """Wait until a host name resolves. A new container's own name may not resolve yet."""
     deadline = time.monotonic() + timeout_s
     while not addresses_of(host) and time.monotonic() < deadline:
         time.sleep(0.5)
 
 
 def listen_host(host: str) -> str:
-    """Returns where a server listens whose address has this host.
+    """Return the address to bind for a server that is advertised as `host`.
 
-    On that address, and on no other. But everywhere if this machine has it only by name, or not at
-    all: many systems give their own name to a loopback address, where nobody else would find the
-    server; and an address may be translated on its way here.
+    This is `host` itself if it is an address of this machine, and otherwise the wildcard address.
+    The wildcard covers two cases: many systems map their own name to a loopback address, which
+    other machines cannot reach, and the advertised address may be behind NAT.
     """
     address = numeric_address(host)
     if address is not None:
@@ -59,21 +59,21 @@ def listen_host(host: str) -> str:
     return host if any(map(_is_own, found)) else ANY_HOST
 
 
-def is_hidden(listening_at: str, told: str) -> bool:
-    """Returns whether others look for a server at an address on which it does not listen.
+def is_hidden(listening_at: str, advertised: str) -> bool:
+    """Return whether a server does not listen on the address that it advertises.
 
     Args:
-        listening_at: The host that it binds.
-        told: The host that others are told.
+        listening_at: The host that the server binds.
+        advertised: The advertised host.
     """
-    bound, wanted = addresses_of(listening_at), addresses_of(told)
+    bound, wanted = addresses_of(listening_at), addresses_of(advertised)
     if not bound or not wanted or any(address.is_unspecified for address in bound):
         return False
     return not set(bound) & set(wanted)
 
 
 def addresses_of(host: str) -> list[Address]:
-    """Returns the addresses of a host; none if it has none, or nobody knows."""
+    """Resolve a host to its IP addresses. Return an empty list if the lookup fails."""
     try:
         found = NAMES.find_blocking(host)
     except OSError:
@@ -86,7 +86,7 @@ def _first_label(name: str) -> str:
 
 
 def _is_own(address: Address) -> bool:
-    """Whether a socket of this machine can have an address. Nothing is sent."""
+    """Return whether a socket on this machine can bind an address. Nothing is sent."""
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as own:

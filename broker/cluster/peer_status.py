@@ -1,4 +1,4 @@
-"""What a leader wants to know of the other replicas of its group, asked as any client may."""
+"""Queries for the disk space, clock and commit index of the broker group's other replicas."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ASK_TIMEOUT_S = 0.5
 
 
 class PeerQuestions:
-    """Asks replicas for their runtime information."""
+    """Client that reads other replicas' status with GET_BROKER_RUNTIME_INFO."""
 
     def __init__(
         self, client: RemotingClient, address_of: Callable[[str | None], str | None]
@@ -24,25 +24,25 @@ class PeerQuestions:
         self._address_of = address_of
 
     async def has_room(self, replica_id: str) -> bool:
-        """Whether a replica says that its disk takes writes; False without an answer."""
+        """Return whether a replica has enough disk space to lead; False without a response."""
         return (await self._ask(replica_id)).get("roomToLead") == "true"
 
     async def wall_clocks(self, replica_ids: Iterable[str]) -> list[int]:
-        """Returns what time it is for those that answer, in ms."""
+        """Return the wall times, in ms, of the replicas that respond."""
         answers = await asyncio.gather(*(self._ask(replica_id) for replica_id in replica_ids))
         told = [answer.get("wallClockMs", "") for answer in answers]
         return [int(text) for text in told if text.isascii() and text.isdigit()]
 
     async def commit_index(self, replica_id: str) -> int | None:
-        """Returns a leader's commit index; None if it does not respond or does not serve."""
+        """Return a leader's commit index, or None if it does not respond or is not serving."""
         table = await self._ask(replica_id)
         text = table.get("commitIndex", "") if table.get("raftServing") == "true" else ""
         return int(text) if text.isascii() and text.isdigit() else None
 
     async def clock_ahead(self, replica_id: str, clock: Clock) -> tuple[float, float] | None:
-        """Returns how far a replica's clock is ahead of this one, and how well that is known.
+        """Return how far a replica's clock is ahead, and the error bound, both in ms.
 
-        Both in ms; None without an answer.
+        The error bound is half the round trip. Return None if the replica does not respond.
         """
         began, began_ms = clock.monotonic(), clock.wall_ms()
         text = (await self._ask(replica_id)).get("wallClockMs", "")

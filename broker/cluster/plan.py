@@ -1,9 +1,9 @@
-"""The plan of a cluster: which replica and nameserver lives where. Pure but for reading the file.
+"""The cluster plan: a TOML file with the addresses of all replicas and nameservers.
 
-The same file lies on every host, and each process takes its part of it:
+Every host has the same file, and each process reads its own entry:
 
     cluster_name = "DefaultCluster"
-    data_directory = "/var/lib/dledger"      # each process has a folder of its own in it
+    data_directory = "/var/lib/dledger"      # each process gets a subdirectory
 
     [[nameservers]]
     id = "nameserver-0"
@@ -21,9 +21,9 @@ The same file lies on every host, and each process takes its part of it:
     [broker.store]
     retention_hours = 168.0
 
-What is more than names and addresses is a key of `broker.toml`: under `[broker]` for all replicas,
-in a group for all of that group, at a replica for it alone. So whatever a broker can be told has
-its place here, without this module knowing of it.
+Every key other than names and addresses is a `broker.toml` setting. It applies to all replicas
+under `[broker]`, to one broker group in `[[groups]]`, and to one replica in `[[groups.replicas]]`.
+This module passes such keys through, so a new broker setting needs no change here.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ from dledger.net.addresses import numeric_address, same_address
 DEFAULT_DATA_DIRECTORY = Path("/var/lib/dledger")
 _VARIABLES = "DLEDGER_BROKER__"
 _SAID_ELSEWHERE = {
-    "cluster_name": "must stand at the top of the plan, for all groups",
-    "replica_id": "must not be there: it is the replica's id",
+    "cluster_name": "must be set at the top level of the plan, for all broker groups",
+    "replica_id": "must not be set: it is taken from the replica's id",
 }
 _ADDRESSES = ("id", "address", "raft_address")
 
 
 @dataclass(frozen=True, kw_only=True)
 class NameserverEntry:
-    """One nameserver.
+    """One nameserver in the plan.
 
     Attributes:
-        id: Names its folder; unique in the cluster.
-        address: Where clients and brokers reach it.
+        id: Unique in the cluster; also the name of the nameserver's directory.
+        address: The address that clients and brokers connect to.
     """
 
     id: str
@@ -66,19 +66,19 @@ class NameserverEntry:
 
     @property
     def host(self) -> str:
-        """Where it lives."""
+        """The host part of the address."""
         return parse_address(self.address)[0]
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaEntry:
-    """One replica as the plan has it.
+    """One replica in the plan.
 
     Attributes:
         id: Unique in the cluster.
-        address: Where clients reach it.
-        settings: Its `broker.toml`, without what depends on the host: `listen_host` and
-            `data_directory`, unless the plan names them.
+        address: The address that clients connect to.
+        settings: The replica's `broker.toml` settings. The host-specific `listen_host` and
+            `data_directory` are included only if the plan sets them.
     """
 
     id: str
@@ -87,26 +87,27 @@ class ReplicaEntry:
 
     @property
     def host(self) -> str:
-        """Where it lives."""
+        """The host part of the address."""
         return parse_address(self.address)[0]
 
     @property
     def broker_name(self) -> str:
-        """Its group."""
+        """The name of the replica's broker group."""
         return str(self.settings["broker_name"])
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterPlan:
-    """Everything that runs in a cluster, and where.
+    """The processes of a cluster and their addresses.
 
     Attributes:
-        groups: Tables as in the file: keys of `broker.toml`, and `replicas`.
-        cluster_name: The same for all brokers.
-        data_directory: Has a folder for each process of a host.
-        nameservers: Brokers register with each.
-        broker: Keys of `broker.toml` for every replica.
-        nameserver_access: What takes a user at nameservers: the option `--access` of them all.
+        groups: One table per broker group: `broker.toml` settings and `replicas`.
+        cluster_name: The cluster name, shared by all brokers.
+        data_directory: The parent of each process's data directory.
+        nameservers: The nameservers. Every broker registers with all of them.
+        broker: `broker.toml` settings for every replica.
+        nameserver_access: The nameservers' `--access` option, which selects the requests that
+            require authentication.
     """
 
     groups: list[dict[str, Any]]
@@ -118,7 +119,7 @@ class ClusterPlan:
 
     def __post_init__(self) -> None:
         if not self.groups:
-            raise ConfigError("groups", [], "must have at least one group")
+            raise ConfigError("groups", [], "must have at least one broker group")
         for number, group in enumerate(self.groups):
             place = f"groups[{number}]"
             if not isinstance(group.get("broker_name"), str):
@@ -138,13 +139,13 @@ class ClusterPlan:
         self._check_identities()
         addresses = [same_address(address) for address in self._addresses()]
         _check_different("plan", "different addresses for all processes", addresses)
-        # Every part is checked on every host: a mistake is found where the plan is made.
+        # Validate all entries on every host, so errors show up where the plan is written.
         for replica in self.replicas():
             self.config(replica)
         self._check_hosts()
 
     def _check_identities(self) -> None:
-        """Refuses, where settings stand, what the plan itself says: it would count for nothing."""
+        """Reject settings that the plan itself determines, since they would be ignored."""
         tables = [("broker", self.broker)]
         for number, group in enumerate(self.groups):
             tables.append((f"groups[{number}]", {**group, "replicas": None}))
@@ -155,7 +156,7 @@ class ClusterPlan:
                     raise ConfigError(f"{place}.{key}", table[key], rule)
 
     def _check_hosts(self) -> None:
-        """Refuses what two processes of one host cannot share."""
+        """Reject ports and directories that two processes on one host would share."""
         ports, folders = [], []
         for replica in self.replicas():
             config = self.config(replica)
@@ -164,45 +165,56 @@ class ClusterPlan:
             ports += [f"port {port} of {replica.host}" for port in numbers if port]
             folders.append(f"{config.data_directory} of {replica.host}")
             if not config.nameservers:
-                rule = "must have at least one: clients find brokers by them"
+                rule = "must have at least one entry: clients find brokers through nameservers"
                 raise ConfigError("nameservers", [], rule)
         for entry in self.nameservers:
             ports.append(f"port {parse_address(entry.address)[1]} of {entry.host}")
         self._check_reach()
         _check_different("plan", "different ports for all processes of a host", ports)
-        _check_different("plan", "a folder for each replica of a host", folders)
+        _check_different("plan", "a separate data directory for each replica of a host", folders)
 
     def _check_reach(self) -> None:
-        """Refuses a host that means another machine to everybody who reads the plan."""
+        """Reject malformed, wildcard and loopback addresses that other hosts cannot reach."""
         for text in self._addresses():
             host = parse_address(text)[0]
             if numeric_address(host) is None and host.replace(".", "").isdigit():
-                raise ConfigError("address", text, "must have four numbers before the port")
+                raise ConfigError(
+                    "address",
+                    text,
+                    ("must be an IPv4 address with four numbers, or a host name, before the port"),
+                )
         hosts = {host: numeric_address(host) for host in self.hosts()}
         own = [h for h, a in hosts.items() if h == "localhost" or (a is not None and a.is_loopback)]
         for host, address in hosts.items():
             if address is not None and address.is_unspecified:
-                raise ConfigError("address", host, "must be where others reach that host")
+                raise ConfigError(
+                    "address",
+                    host,
+                    ("must be an address that other hosts can reach, not a wildcard"),
+                )
         if own and len(own) < len(hosts):
-            rule = "must be where the other hosts reach it: each takes this for itself"
+            rule = "must be an address that the other hosts can reach, not a loopback address"
             raise ConfigError("address", own[0], rule)
 
     def advice(self) -> list[str]:
-        """Returns what works, and will probably disappoint."""
+        """Return warnings about choices that are valid but probably unintended."""
         sizes = {group["broker_name"]: len(group["replicas"]) for group in self.groups}
         return [
-            f"{name} has {size} replicas, which bear no more losses than {size - 1}: take 3 or 5"
+            (
+                f"{name} has {size} replicas, which tolerate no more failures than "
+                f"{size - 1}: use 3 or 5"
+            )
             for name, size in sizes.items()
             if size % 2 == 0
         ]
 
     @property
     def nameserver_addresses(self) -> str:
-        """The nameservers as clients take them: `host:port;host:port`."""
+        """The nameserver addresses in client format: `host:port;host:port`."""
         return ";".join(entry.address for entry in self.nameservers)
 
     def replicas(self) -> Iterator[ReplicaEntry]:
-        """Yields every replica with all that the plan says about it."""
+        """Yield every replica with its merged settings."""
         for group in self.groups:
             members = [{key: entry[key] for key in _ADDRESSES} for entry in group["replicas"]]
             nameservers = {"nameservers": [entry.address for entry in self.nameservers]}
@@ -222,10 +234,10 @@ class ClusterPlan:
                 )
 
     def replica(self, replica_id: str) -> ReplicaEntry:
-        """Returns a replica by its id.
+        """Return the replica with the given id.
 
         Raises:
-            ConfigError: The plan has none of that name.
+            ConfigError: The plan has no such replica.
         """
         for entry in self.replicas():
             if entry.id == replica_id:
@@ -234,7 +246,7 @@ class ClusterPlan:
         raise ConfigError("replica", replica_id, f"is not in the plan, which has {ids}")
 
     def hosts(self) -> list[str]:
-        """Returns the hosts, in the order of the plan."""
+        """Return the distinct hosts in plan order."""
         nameservers = [entry.host for entry in self.nameservers]
         return list(dict.fromkeys([*nameservers, *(each.host for each in self.replicas())]))
 
@@ -246,16 +258,16 @@ class ClusterPlan:
         data_directory: Path | None = None,
         environ: Mapping[str, str] | None = None,
     ) -> BrokerConfig:
-        """Returns what one replica is to be.
+        """Build the configuration of one replica.
 
         Args:
-            replica: Of this plan.
-            listen_host: Where it listens, unless the plan says it; its own host if None.
-            data_directory: Of this replica; goes before the plan's.
-            environ: `DLEDGER_BROKER__...` in it go before the plan.
+            replica: A replica of this plan.
+            listen_host: Used unless the plan sets `listen_host`. Defaults to the replica's host.
+            data_directory: The replica's data directory; overrides the plan.
+            environ: Environment variables; `DLEDGER_BROKER__...` entries override the plan.
 
         Raises:
-            ConfigError: A value is wrong; the text names the replica and the key.
+            ConfigError: A value is invalid. The error names the replica and the key.
         """
         settings: dict[str, Any] = {
             "listen_host": listen_host or replica.host,
@@ -287,10 +299,10 @@ class ClusterPlan:
 
 
 def load_plan(path: str | Path) -> ClusterPlan:
-    """Reads a plan.
+    """Read and validate a plan file.
 
     Raises:
-        ConfigError: It cannot be read, or something in it is wrong.
+        ConfigError: The file cannot be read or is invalid.
     """
     raw = read_toml(path)
     keys = {name.split(".")[0] for name in config_keys(BrokerConfig)}
@@ -298,12 +310,14 @@ def load_plan(path: str | Path) -> ClusterPlan:
     for name, value in raw.items():
         place = find_key(BrokerConfig, name)
         if name not in own and (name in keys or place):
-            raise ConfigError(name, value, f"is unknown here; it belongs to broker.{place or name}")
+            raise ConfigError(
+                name, value, (f"is not a top-level key; move it to broker.{place or name}")
+            )
     return build_config(ClusterPlan, raw)
 
 
 def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns settings in which those above go first, also within a table."""
+    """Merge two settings tables recursively. Values in `above` take precedence."""
     merged = dict(below)
     for name, value in above.items():
         old = merged.get(name)

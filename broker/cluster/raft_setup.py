@@ -1,4 +1,4 @@
-"""This replica's part in its Raft group: whom it begins with, and who it is."""
+"""Construction of this replica's Raft node, and feature level upgrades."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LEVEL_CHECK_S = 0.1
 
 
 def first_configuration(config: BrokerConfig) -> Configuration:
-    """Returns the configuration that `broker.toml` gives a new group."""
+    """Return the initial Raft configuration of a new broker group, from `broker.toml`."""
     members = [
         Member(
             id=replica.id,
@@ -46,7 +46,7 @@ def first_configuration(config: BrokerConfig) -> Configuration:
 
 
 def describe(configuration: Configuration, *, is_settled: bool = True) -> GroupConfiguration:
-    """Returns a committed configuration as clients and files see it."""
+    """Convert a committed Raft configuration to the form used in responses and files."""
     return GroupConfiguration(
         index=configuration.index,
         term=configuration.term,
@@ -67,7 +67,7 @@ def describe(configuration: Configuration, *, is_settled: bool = True) -> GroupC
 
 
 def _told(told: GroupConfiguration) -> Configuration:
-    """Returns the configuration that a leader described."""
+    """Convert a configuration received from a leader to a Raft configuration."""
     members = tuple(Member(**msgspec.structs.asdict(member)) for member in told.members)
     return Configuration(
         members=members,
@@ -89,11 +89,11 @@ def make_raft(
     engine_class: type[Engine],
     transport_class: type[TcpTransport],
 ) -> RaftNode:
-    """Returns this replica's node, not started.
+    """Build this replica's Raft node without starting it.
 
     Raises:
-        StoreError: The data directory belongs to another replica, or cannot be written.
-        ReplicaRemovedError: This replica was removed from its group.
+        StoreError: The data directory belongs to another replica or cannot be written.
+        ReplicaRemovedError: This replica was removed from its broker group.
     """
     transport = transport_class(
         TransportConfig(
@@ -132,15 +132,18 @@ def make_raft(
 
 
 async def raise_level(raft: RaftNode, store: StateStore) -> None:
-    """Lets the group use what all of its replicas understand by now; see `levels`. Then ends."""
+    """Raise the feature level as replicas are upgraded. Return at the newest level.
+
+    See `broker.replicated.feature_levels`.
+    """
     reached = 0
     while True:
         if raft.is_serving and raft.group_level > store.level:
-            with contextlib.suppress(DLedgerError):  # whoever leads next will
+            with contextlib.suppress(DLedgerError):  # the next leader retries
                 await raft.submit(encode_raise_level(raft.group_level))
-                logger.info("level raised: level=%d", store.level)
+                logger.info("feature level raised: level=%d", store.level)
         if store.level > reached:
-            with contextlib.suppress(StoreError):  # the disk may take it later
+            with contextlib.suppress(StoreError):  # retried in the next round
                 raft.reach(store.level)
                 reached = store.level
         if reached == NEWEST:

@@ -1,23 +1,17 @@
-"""Keeps every nameserver informed about this replica.
+"""Registration of this replica with every nameserver.
 
-Nameservers know nothing of each other, so each has a task of its own here. A replica registers
-when its role or its topics change, when the connection to a nameserver was lost, and every few
-seconds in any case. Broker id 0 is claimed only while this replica serves as leader, together with
-the term: a nameserver never lets an older term replace a newer one.
+Nameservers are independent of each other, so each has its own task. A replica registers when its
+role or topics change, after a lost connection, and every few seconds. It uses broker id 0 only
+while serving as leader. The registration includes the term, and a nameserver never lets an older
+term replace a newer one.
 
-Only the leader's topics count, so followers send none. A nameserver that says that it can put them
-together gets all topics once, and then those that have changed. Any other gets all of them each
-time, but no more often than `FULL_BYTES_PER_S` allows.
+Only the leader sends topics. With thousands of topics, sending all of them on each change would
+dominate the cost of broker and nameserver. A nameserver that supports incremental registration
+therefore gets all topics once and then only the changes. Other nameservers get all topics each
+time, throttled to `FULL_BYTES_PER_S`.
 
-A nameserver that asks who reads from it has to know the group's users. It says so in its answer,
-and gets them from the first replica that registers, then from the leader whenever they change.
-
-Which topics have changed since when. Pure.
-
-With thousands of topics, telling every nameserver all of them at each change costs more than
-anything else a broker and a nameserver do.
-
-What a replica tells nameservers of its group's users, for those that ask who reads.
+A nameserver that authenticates reads needs the broker group's users, and says so in its response.
+It gets them from the first replica that registers, and from the leader after each change.
 """
 
 from __future__ import annotations
@@ -54,26 +48,26 @@ CHANGES_MAX = 4096
 
 
 class ChangedTopics:
-    """Counts changes, and remembers the names of the newest."""
+    """A version counter with a bounded history of changed topic names."""
 
     def __init__(self, changes_max: int = CHANGES_MAX) -> None:
         self.version = 0
         self._names: deque[tuple[int, tuple[str, ...]]] = deque(maxlen=changes_max)
 
     def note(self, names: Iterable[str]) -> None:
-        """Notes that topics were created, changed or deleted."""
+        """Record that topics were created, changed or deleted."""
         self.version += 1
         self._names.append((self.version, tuple(names)))
 
     def note_all(self) -> None:
-        """Notes that anything may have changed."""
+        """Record that any topic may have changed."""
         self.version += 1
         self._names.clear()
 
     def since(self, version: int) -> list[str] | None:
-        """Returns the topics that changed after a version, sorted; None if that is forgotten.
+        """Return the topics changed after `version`, sorted; None if the history is too short.
 
-        Cost: the changes since then.
+        Cost: linear in the number of changes since `version`.
         """
         if self.version - version > len(self._names):
             return None
@@ -86,7 +80,7 @@ class ChangedTopics:
 
 
 def encoded_users(rows: RowReader) -> bytes:
-    """Returns the body of a PUT_USERS: all users who may log in, with their secrets sealed."""
+    """Encode the body of PUT_USERS: all enabled users, with their secrets sealed."""
     rules = read_rules(rows)
     return encode_users(
         SharedUser(
@@ -107,7 +101,7 @@ LEADER_ID = 0
 
 
 class _Target:
-    """One nameserver."""
+    """The registration state for one nameserver."""
 
     __slots__ = ("address", "is_known", "known", "role_changed", "told_users", "wanted")
 
@@ -115,16 +109,16 @@ class _Target:
         self.address = address
         self.wanted = asyncio.Event()
         self.role_changed = asyncio.Event()
-        # The version of the topics that it has and takes changes of.
+        # The topic version that the nameserver has; the base for incremental registration.
         self.known: DataVersion | None = None
-        # The version of the users that we have told it.
+        # The user version last sent to the nameserver.
         self.told_users: int | None = None
-        # None until the first attempt ended: every change is logged once.
+        # Whether the last attempt succeeded; None before the first. Changes are logged once.
         self.is_known: bool | None = None
 
 
 class Registrar:
-    """Registers this replica. Satisfies `RaftListener`."""
+    """The tasks that keep this replica registered. Implements `RaftListener`."""
 
     def __init__(
         self,
@@ -134,14 +128,14 @@ class Registrar:
         nameservers: Sequence[str],
         shared_address: SharedAddress,
     ) -> None:
-        """Prepares registering.
+        """Create the registrar without starting it.
 
         Args:
-            context: What there is to say about this replica.
-            catalog: Topics that the system needs.
-            client: Connections to nameservers.
-            nameservers: Their addresses.
-            shared_address: Told to nameservers while this replica listens on it.
+            context: The broker context.
+            catalog: Source of the system topics.
+            client: The client for requests to nameservers.
+            nameservers: The nameserver addresses.
+            shared_address: Advertised while this replica listens on it.
         """
         self._context = context
         self._catalog = catalog
@@ -154,18 +148,18 @@ class Registrar:
         self._topics_changed_ms = context.boot_ms
         self._users_version = 0
         self._numbers = itertools.count(1)
-        # All topics, encoded, until they change: with thousands of them this is most of the work.
+        # Cached body with all topics. With thousands of topics, encoding dominates the cost.
         self._body: tuple[DataVersion, bytes] | None = None
 
     def start(self) -> None:
-        """Begins to register."""
+        """Start one registration task per nameserver."""
         for target in self._targets:
             name = f"register-{target.address}"
             task = self._context.tasks.spawn(self._keep_registered(target), name)
             self._tasks.append(task)
 
     async def stop(self, timeout_s: float) -> None:
-        """Stops registering and takes leave of every nameserver, as far as they answer in time."""
+        """Stop the tasks and unregister from each nameserver that responds in time."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -173,7 +167,7 @@ class Registrar:
         await asyncio.gather(*farewells, return_exceptions=True)
 
     def topics_changed(self, names: Sequence[str] | None = None) -> None:
-        """Registers again soon, with the topics of these names, or with all."""
+        """Schedule a registration for the named topics, or for all if `names` is None."""
         if names is None:
             self._changes.note_all()
         else:
@@ -182,12 +176,12 @@ class Registrar:
         self._register_soon()
 
     def users_changed(self) -> None:
-        """Tells nameservers of the users soon, if they want to know them."""
+        """Schedule a user update for the nameservers that need users."""
         self._users_version += 1
         self._register_soon()
 
     def connection_lost(self, address: str) -> None:
-        """Registers again at a nameserver that forgot us with the connection."""
+        """Schedule a full registration: a nameserver drops a replica when it disconnects."""
         for target in self._targets:
             if target.address == address:
                 target.known = target.told_users = None
@@ -196,17 +190,17 @@ class Registrar:
     # --- RaftListener -----------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Registers as the leader everywhere, at once."""
+        """Register as the leader immediately."""
         self._role_changed()
 
     def on_stopped_serving(self) -> None:
-        """Registers as a follower everywhere, at once."""
+        """Register as a follower immediately."""
         self._role_changed()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing: what counts is whether this replica serves."""
+        """Do nothing: registration depends only on whether this replica is serving."""
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------
 
     def _register_soon(self) -> None:
         for target in self._targets:
@@ -214,21 +208,21 @@ class Registrar:
 
     def _role_changed(self) -> None:
         for target in self._targets:
-            target.told_users = None  # what the leader before has told may be newer, or older
+            target.told_users = None  # the previous leader may have sent another version
             target.role_changed.set()
         self._register_soon()
 
     async def _keep_registered(self, target: _Target) -> None:
         pause_s = RETRY_MIN_S
         while True:
-            # Cleared before the state is read: a change meanwhile sets it again.
+            # Clear before reading the state, so a concurrent change triggers another round.
             target.wanted.clear()
             target.role_changed.clear()
             is_whole = target.known is None
             body, version = self._body_for(target)
             reason = await self._register(target, body, version)
             if reason and not is_whole:
-                continue  # it may have forgotten what it had: all topics, at once
+                continue  # the nameserver may have lost the base version: send all topics now
             self._note(target, reason)
             if not reason:
                 pause_s = RETRY_MIN_S
@@ -236,12 +230,12 @@ class Registrar:
                     await _wait(target.role_changed, len(body) / FULL_BYTES_PER_S)
                 await _wait(target.wanted, self._context.config.timing.register_interval_s)
             else:
-                # A change of role does not hurry: the nameserver does not answer anyway.
+                # A role change does not shorten the backoff: the nameserver is failing anyway.
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, RETRY_MAX_S)
 
     async def _register(self, target: _Target, body: bytes, version: DataVersion) -> str:
-        """Registers once; returns why that failed, "" if it did not."""
+        """Register once. Return the reason for a failure, or "" on success."""
         header = RegisterBrokerHeader(
             broker_name=self._context.config.broker_name,
             broker_address=self._context.address,
@@ -257,30 +251,30 @@ class Registrar:
         )
         target.known = None
         try:
-            answer = await self._client.request(
+            response = await self._client.request(
                 target.address,
                 RequestCode.REGISTER_BROKER,
                 header,
                 body,
                 self._context.config.timing.register_timeout_s,
             )
-            if answer.code != ResponseCode.SUCCESS:
-                return f"code {answer.code}: {answer.remark}"
-            response = answer.header(RegisterBrokerResponse)
-            if response.knows_users is not None:
+            if response.code != ResponseCode.SUCCESS:
+                return f"code {response.code}: {response.remark}"
+            result = response.header(RegisterBrokerResponse)
+            if result.knows_users is not None:
                 leads = header.broker_id == LEADER_ID
-                await self._tell_users(target, is_needed=not response.knows_users, leads=leads)
+                await self._tell_users(target, is_needed=not result.knows_users, leads=leads)
         except DLedgerError as error:
             return str(error) or type(error).__name__
-        if header.broker_id == LEADER_ID and response.takes_changes:
+        if header.broker_id == LEADER_ID and result.takes_changes:
             target.known = version
         return ""
 
     async def _tell_users(self, target: _Target, *, is_needed: bool, leads: bool) -> None:
-        """Tells a nameserver who the users are, if it is for this replica to do so.
+        """Send the users if the nameserver has none, or if this leader's copy has changed.
 
         Raises:
-            DLedgerError: It does not know them; it is told with the next registration.
+            DLedgerError: The request failed. The next registration retries it.
         """
         version = self._users_version
         if not is_needed and (not leads or target.told_users == version):
@@ -288,15 +282,15 @@ class Registrar:
         header = PutUsersHeader(
             broker_name=self._context.config.broker_name, broker_address=self._context.address
         )
-        answer = await self._client.request(
+        response = await self._client.request(
             target.address,
             RequestCode.PUT_USERS,
             header,
             encoded_users(self._context.store.rows),
             self._context.config.timing.register_timeout_s,
         )
-        if answer.code != ResponseCode.SUCCESS:
-            raise response_error(answer, target.address)
+        if response.code != ResponseCode.SUCCESS:
+            raise response_error(response, target.address)
         target.told_users = version
 
     def _note(self, target: _Target, reason: str) -> None:
@@ -308,7 +302,7 @@ class Registrar:
             logger.info("registered: nameserver=%s", target.address)
         else:
             logger.warning(
-                "registration failed, trying again: nameserver=%s reason=%s", target.address, reason
+                "registration failed, retrying: nameserver=%s reason=%s", target.address, reason
             )
 
     async def _unregister(self, address: str, timeout_s: float) -> None:
@@ -331,7 +325,7 @@ class Registrar:
         return self._context.follower_broker_id
 
     def _body_for(self, target: _Target) -> tuple[bytes, DataVersion]:
-        """Returns what a nameserver needs to know of the topics, and their version."""
+        """Return the registration body for a nameserver and its topic version."""
         version = DataVersion(
             counter=self._changes.version,
             state_version=self._context.raft.term,
@@ -367,7 +361,7 @@ class Registrar:
 def registered_topics(
     system: Sequence[TopicConfig], stored: Mapping[str, TopicConfig]
 ) -> dict[str, TopicConfig]:
-    """Returns the topics to register: the stored ones, and system topics not stored yet."""
+    """Return the topics to register: stored topics, plus system topics not stored yet."""
     return {**{topic.name: topic for topic in system}, **stored}
 
 

@@ -1,14 +1,14 @@
-"""The address that the leader of a group takes over from the one before it.
+"""The shared address of a broker group, on which the current leader listens.
 
-Official clients know a broker by one address and look for a new one every 30 s at most: when the
-leader dies, every retry goes to the address of a dead process. So a group may have an address that
-belongs to whoever leads. The leader listens there besides its own address and says so when it
-registers; nameservers then give that address to clients that are not ours. A client's next
-connection finds the new leader.
+Official clients know one address per broker and refresh it at most every 30 s. When the leader
+dies, all their retries go to the dead process. A broker group may therefore have an address that
+moves with leadership. The leader listens on it in addition to its own address and includes it in
+its registration. Nameservers give it to clients other than dledger's, whose next connection then
+reaches the new leader.
 
-That works where the address can move: between processes of one machine, or with a virtual address
-that moves between machines. Where it cannot be bound, the leader registers without it, and clients
-get its own address, as ever.
+The address must be able to move: between processes on one machine, or as a virtual IP between
+machines. If the leader cannot bind it, the leader registers without it and clients get the leader's
+own address.
 """
 
 from __future__ import annotations
@@ -26,33 +26,33 @@ from dledger.remoting.server import RemotingServer
 
 logger = logging.getLogger(__name__)
 
-# The leader before us may be about to notice that it is none; a killed one is gone already.
+# The previous leader may still hold the address until it notices that it was deposed.
 RETRY_S = 0.05
 RETRY_MAX_S = 2.0
 
 
 class SharedAddress:
-    """Listens on a group's shared address while this replica leads. Satisfies `RaftListener`."""
+    """Listener on the shared address while this replica leads. Implements `RaftListener`."""
 
     def __init__(self, address: str | None, server: RemotingServer, tasks: Tasks) -> None:
-        """Prepares it.
+        """Create the listener without binding the address.
 
         Args:
-            address: `host:port`; without one, nothing is ever done.
-            server: Takes the connections.
-            tasks: Owner of the attempts to listen.
+            address: `host:port`, or None to disable the shared address.
+            server: Serves the accepted connections.
+            tasks: Owner of the task that binds the address.
         """
         self._address = address or ""
         self._server = server
         self._tasks = tasks
         self._on_changed: Callable[[], None] = lambda: None
         self._listener: asyncio.Server | None = None
-        # Not `raft.is_serving`: that pauses while a transfer is tried, and may then go on.
+        # Not `raft.is_serving`, which is false during a leadership transfer that may fail.
         self._is_wanted = False
         self._is_trying = False
 
     def on_changed(self, callback: Callable[[], None]) -> None:
-        """Sets what is called when this replica has begun or ceased to listen."""
+        """Set the callback to run when this replica starts or stops listening."""
         self._on_changed = callback
 
     @property
@@ -62,7 +62,7 @@ class SharedAddress:
 
     @property
     def held_packed(self) -> bytes:
-        """The same as in message ids; nothing as well if it is a name."""
+        """The bound address as packed in message ids; empty if unbound or a host name."""
         if self._listener is None:
             return b""
         host, port = parse_address(self._address, "shared_address")
@@ -74,14 +74,14 @@ class SharedAddress:
     # --- RaftListener -----------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
-        """Begins to listen, as soon as the address is free."""
+        """Start listening as soon as the address is free."""
         self._is_wanted = True
         if self._address and self._listener is None and not self._is_trying:
             self._is_trying = True
             self._tasks.spawn(self._take(), "shared-address")
 
     def on_stopped_serving(self) -> None:
-        """Leaves the address to the next leader. Open connections stay and are forwarded."""
+        """Release the address. Open connections stay, and their requests are forwarded."""
         self._is_wanted = False
         if self._listener is not None:
             close_listener(self._listener)
@@ -90,9 +90,9 @@ class SharedAddress:
             self._on_changed()
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Does nothing: what counts is whether this replica serves."""
+        """Do nothing: listening depends only on whether this replica is serving."""
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------
 
     async def _take(self) -> None:
         host, port = parse_address(self._address, "shared_address")
@@ -105,7 +105,9 @@ class SharedAddress:
                 except ConfigError as error:
                     if not told:
                         told = True
-                        logger.warning("shared address not taken yet: reason=%s", error)
+                        logger.warning(
+                            "cannot bind the shared address yet, retrying: reason=%s", error
+                        )
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, RETRY_MAX_S)
                     continue
@@ -113,7 +115,7 @@ class SharedAddress:
                     close_listener(listener)
                     return
                 self._listener = listener
-                logger.info("shared address taken: address=%s", self._address)
+                logger.info("shared address bound: address=%s", self._address)
                 self._on_changed()
                 return
         finally:

@@ -1,4 +1,5 @@
-"""RocketMQ's 5.x clients: their calls as what the broker does for every client.
+"""gRPC service for RocketMQ 5.x clients.
 
-Imported with the first gRPC connection, and with it everything about protobuf.
+Most calls are translated into remoting requests and passed to the broker's ordinary handlers. The
+service and protobuf are imported on the first gRPC connection.
 """

@@ -1,8 +1,8 @@
-"""AckMessage, ChangeInvisibleDuration and ForwardMessageToDeadLetterQueue: the end of a delivery.
+"""Handlers for AckMessage, ChangeInvisibleDuration and ForwardMessageToDeadLetterQueue.
 
-Queue and offset are those of the receipt handle, topic and group those of the request; a handle of
-another one names nothing there. Clients repeat these calls until they succeed or the handle is
-said to be invalid.
+The queue and offset come from the receipt handle; the topic and consumer group come from the
+request. A handle issued for another topic or group therefore matches nothing. Clients retry these
+calls until they succeed or the handle is reported as invalid.
 """
 
 from __future__ import annotations
@@ -32,10 +32,9 @@ ENTRIES_MAX: Final = 4096
 
 
 class Acknowledging:
-    """Ends and prolongs what was received."""
+    """Handlers that complete or extend the delivery of received messages."""
 
     def __init__(self, context: BrokerContext, renewal: Renewal) -> None:
-        """Prepares the family; consumers that acknowledge live."""
         self._context = context
         self._renewal = renewal
 
@@ -46,11 +45,11 @@ class Acknowledging:
         needs=[as_request(RequestCode.ACK_MESSAGE)],
     )
     def acknowledge(self, call: ServiceCall, request: pb.AckMessageRequest) -> None:
-        """Messages are processed. Each has a status; that of the whole is theirs if they agree."""
+        """Acknowledge messages. Each entry of the response has its own status."""
         self._seen(call)
         entries = request.entries
         if not 0 < len(entries) <= ENTRIES_MAX:
-            text = f"a request holds 1 to {ENTRIES_MAX} acknowledgements"
+            text = f"invalid entry count {len(entries)}: expected 1 to {ENTRIES_MAX}"
             raise CallRefusedError(Code.BAD_REQUEST, text)
         response = pb.AckMessageResponse()
         left = len(entries)
@@ -64,7 +63,7 @@ class Acknowledging:
                 response.status.CopyFrom(_common(response.entries))
                 call.reply(response)
 
-        # All first: some may be answered at once.
+        # Add all entries first, because a callback may run synchronously.
         results = [
             response.entries.add(message_id=entry.message_id, receipt_handle=entry.receipt_handle)
             for entry in entries
@@ -92,7 +91,9 @@ class Acknowledging:
             handle=text,
             queue_offset=handle.offset,
         )
-        call.ask(RequestCode.ACK_MESSAGE, header, done=lambda answer: done(result, *_told(answer)))
+        call.ask(
+            RequestCode.ACK_MESSAGE, header, done=lambda outcome: done(result, *_told(outcome))
+        )
 
     @rpc(
         "ChangeInvisibleDuration",
@@ -101,7 +102,7 @@ class Acknowledging:
         needs=[as_request(RequestCode.CHANGE_MESSAGE_INVISIBLETIME)],
     )
     def change(self, call: ServiceCall, request: pb.ChangeInvisibleDurationRequest) -> None:
-        """Sets anew for how long a message is out. Clients keep the handle that is answered."""
+        """Change a message's invisibility time and respond with its new receipt handle."""
         self._seen(call)
         old = request.receipt_handle
 
@@ -111,7 +112,9 @@ class Acknowledging:
 
         invisible_ms = milliseconds(request.invisible_duration)
         if not 0 <= invisible_ms <= INVISIBLE_MAX_MS:
-            text = f"invisible_duration must lie in 0..{INVISIBLE_MAX_MS} ms"
+            text = (
+                f"invalid invisible_duration {invisible_ms} ms: expected 0 to {INVISIBLE_MAX_MS} ms"
+            )
             refuse(Code.ILLEGAL_INVISIBLE_TIME, text)
             return
         try:
@@ -128,12 +131,12 @@ class Acknowledging:
             invisible_ms=invisible_ms,
         )
 
-        def done(answer: Answer) -> None:
-            if answer.code != ResponseCode.SUCCESS:
-                refuse(*_told(answer))
+        def done(outcome: Answer) -> None:
+            if outcome.code != ResponseCode.SUCCESS:
+                refuse(*_told(outcome))
                 return
             new = handle._replace(
-                start=handle.offset, pop_ms=int(answer.ext["popTime"]), invisible_ms=invisible_ms
+                start=handle.offset, pop_ms=int(outcome.ext["popTime"]), invisible_ms=invisible_ms
             )
             call.reply(pb.ChangeInvisibleDurationResponse(status=OK, receipt_handle=new.encode()))
 
@@ -148,10 +151,10 @@ class Acknowledging:
     def give_up(
         self, call: ServiceCall, request: pb.ForwardMessageToDeadLetterQueueRequest
     ) -> None:
-        """A consumer has tried often enough.
+        """Dead-letter a message whose consumer has exhausted its attempts.
 
-        Clients repeat this until it succeeds, and go on with the queue only then. So it succeeds
-        also if the message is no longer theirs: then it is up to who has it.
+        Clients retry this call until it succeeds and block the queue meanwhile. It therefore also
+        succeeds if the lease has expired; the message is then left to its current consumer.
         """
         self._seen(call)
         handle, topic = self._handle(request.group, request.topic, request.receipt_handle)
@@ -164,8 +167,8 @@ class Acknowledging:
             attempts=max(0, request.delivery_attempt),
         )
 
-        def done(answer: Answer) -> None:
-            code, text = _told(answer)
+        def done(outcome: Answer) -> None:
+            code, text = _told(outcome)
             status = OK
             if code not in (Code.OK, Code.INVALID_RECEIPT_HANDLE):
                 status = pb.Status(code=code, message=text)
@@ -173,7 +176,7 @@ class Acknowledging:
 
         call.ask(RequestCode.BURY_POPPED, header, done=done)
 
-    # --- inside ---------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------
 
     def _seen(self, call: ServiceCall) -> None:
         self._renewal.seen(call.client.client_id, call.call.connection)
@@ -181,31 +184,31 @@ class Acknowledging:
     def _handle(
         self, group: pb.Resource, topic: pb.Resource, text: str
     ) -> tuple[ReceiptHandle, str]:
-        """Returns a handle, and the topic in whose queue its message is.
+        """Decode a receipt handle and return it with the topic that stores its message.
 
         Raises:
-            CallRefusedError: It is none, or of another broker group.
+            CallRejectedError: The handle is malformed or belongs to another broker group.
         """
         try:
             handle = decode_receipt(text)
         except InvalidParameterError as error:
             raise CallRefusedError(Code.INVALID_RECEIPT_HANDLE, str(error)) from error
         if handle.broker_name != self._context.config.broker_name:
-            text = f"the receipt handle is of broker {handle.broker_name[:128]}"
+            text = f"the receipt handle belongs to another broker group: {handle.broker_name[:128]}"
             raise CallRefusedError(Code.INVALID_RECEIPT_HANDLE, text)
         name = topic.name if handle.retry_mark == NORMAL_MARK else names.retry_topic(group.name)
         return handle, name
 
 
-def _told(answer: Answer) -> tuple[Code, str]:
-    """Returns the status that an answer stands for."""
-    if answer.code == ResponseCode.SUCCESS:
+def _told(outcome: Answer) -> tuple[Code, str]:
+    """Return the gRPC status code and text for a remoting response."""
+    if outcome.code == ResponseCode.SUCCESS:
         return Code.OK, ""
-    return status_of(answer.error)
+    return status_of(outcome.error)
 
 
 def _common(results: Sequence[pb.AckMessageResultEntry]) -> pb.Status:
-    """Returns what all entries have in common."""
+    """Return the status that all entries share, or MULTIPLE_RESULTS if they differ."""
     first = results[0].status
     if all(result.status.code == first.code for result in results):
         return first

@@ -1,12 +1,12 @@
-"""Who makes a call, and whether he may: only where a cluster has users.
+"""Authentication and authorization of gRPC calls, used only if the cluster has users.
 
 5.x clients sign each call:
 
     authorization: MQv2-HMAC-SHA1 Credential=<access key>[/…], SignedHeaders=…, Signature=<hex>
-    x-mq-date-time: <what is signed>
+    x-mq-date-time: <the signed text>
 
-What a call touches is declared beside its method, as with requests. Most calls become requests, and
-are checked as these are; what the others name is checked here.
+Each handler declares its required permissions in its `rpc` decorator. Most calls become remoting
+requests, which the dispatcher authorizes. The other calls are authorized here.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _SIGNED: Final = "signed"
 
 
 class _Signature(NamedTuple):
-    """What a call says about its sender."""
+    """The credentials in a call's metadata."""
 
     name: str
     date: str
@@ -37,23 +37,23 @@ class _Signature(NamedTuple):
 
 
 def user_of(metadata: Mapping[str, str]) -> str:
-    """Returns whose a call claims to be; empty if it does not say."""
+    """Return the unverified user name of a call, or "" if the call is unsigned."""
     return _parse(metadata).name
 
 
 class Access:
-    """Asks a cluster's guard."""
+    """Adapter that applies the broker's `Authorizer` to gRPC calls."""
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
 
     def admit(self, client: GrpcClient, call: Call) -> None:
-        """Lets a call pass whose sender is known.
+        """Authenticate a call.
 
-        Clients that do not even say what they are only try whether there is a way here.
+        An unsigned Heartbeat without a client id is a connectivity probe and is allowed.
 
         Raises:
-            UnknownUserError: Its signature is missing or wrong.
+            UnknownUserError: The signature is missing or invalid.
         """
         connection = cast("Connection", client)
         signed = _parse(call.metadata)
@@ -67,30 +67,30 @@ class Access:
             client.context[_SIGNED] = signed
 
     def check(self, client: GrpcClient, what: str, *needs: Need) -> None:
-        """Lets something be done.
+        """Check that the client's user has the required permissions.
 
         Raises:
-            PermissionDeniedError: The client's user may not.
+            PermissionDeniedError: A permission is missing.
         """
         self._guard.check_needs(cast("Connection", client), what, needs)
 
 
 def subscribes(topic: str) -> Need:
-    """Returns what receiving needs of a topic."""
+    """Return the permission required to consume from a topic."""
     return of_topic(topic, SUB)
 
 
 def joins(group: str) -> Need:
-    """Returns what being a member of a group needs."""
+    """Return the permission required to join a consumer group."""
     return Need(Kind.GROUP, group, SUB)
 
 
 class CallTouch(NamedTuple):
-    """One thing that a call touches.
+    """A declaration of the permissions that a call requires.
 
     Attributes:
-        needs: Returns from the decoded request what its user must be allowed.
-        text: The same for people.
+        needs: Returns the required permissions for a decoded request.
+        text: Description for the documentation.
     """
 
     needs: Callable[[Any], Iterable[Need]]
@@ -98,7 +98,7 @@ class CallTouch(NamedTuple):
 
 
 def as_request(code: RequestCode) -> CallTouch:
-    """A call that becomes a request, and needs what that needs."""
+    """Declare that a call is authorized as the remoting request `code`."""
     return CallTouch(lambda _request: (), f"as {code.name}")
 
 
@@ -122,9 +122,9 @@ def _parse(metadata: Mapping[str, str]) -> _Signature:
     return _Signature(name, metadata.get(_DATE, ""), signature)
 
 
-@lru_cache(maxsize=1024)  # calls of one second say the same
+@lru_cache(maxsize=1024)  # calls made in the same second have the same header
 def _split(authorization: str) -> tuple[str, str]:
-    """Returns name and signature."""
+    """Return the user name and signature from an authorization header."""
     _, _, words = authorization.partition(" ")
     fields = dict(word.strip().partition("=")[::2] for word in words.split(","))
     return fields.get("Credential", "").partition("/")[0], fields.get("Signature", "")

@@ -1,8 +1,8 @@
-"""5.x clients, known to the rest of the broker by what it knows of a remoting connection.
+"""Adapters that present 5.x clients to the broker as remoting connections.
 
-A client is one object of a user's program, with an id of its own; several of them may share an
-HTTP/2 connection. A client that comes over a second connection is there twice, as one is whose
-remoting connection was replaced: the newest counts.
+A client is one producer or consumer object with its own client id. Several clients may share an
+HTTP/2 connection. A client that opens a second connection is listed twice, like a remoting client
+that reconnected; the newest entry takes precedence.
 """
 
 from __future__ import annotations
@@ -26,43 +26,43 @@ logger = logging.getLogger(__name__)
 
 CLIENTS_PER_CONNECTION_MAX = 1024
 _CLIENT_ID, _LANGUAGE = "x-mq-client-id", "x-mq-language"
-# Remoting connections are numbered from 1, so these never meet them.
+# Remoting connection ids start at 1, so the two ranges never overlap.
 _FIRST_ID = 1 << 40
 
 
 class Voice(Protocol):
-    """How the broker speaks to a client by itself: its Telemetry stream."""
+    """The channel for broker-initiated requests to a client: its Telemetry stream."""
 
     def tell(self, code: int, ext: Ext, body: Body) -> None:
-        """Sends what needs no answer; leaves out what such clients do not understand."""
+        """Send a one-way request, or drop it if 5.x clients have no equivalent."""
         ...
 
     async def ask(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
-        """Sends a request and waits for the answer.
+        """Send a request and wait for the response.
 
         Raises:
-            DLedgerError: There was none, or such clients cannot be asked that.
+            DLedgerError: No response arrived, or 5.x clients do not support the request.
         """
         ...
 
     def leave(self) -> None:
-        """Has the client connect elsewhere, and ends the stream."""
+        """Tell the client to connect to another replica, and close the stream."""
         ...
 
     def close(self) -> None:
-        """Ends the stream."""
+        """Close the stream."""
         ...
 
 
 class GrpcClient:
-    """One client on one HTTP/2 connection: has what handlers use of a remoting `Connection`.
+    """One client on one HTTP/2 connection, with the `Connection` interface that handlers use.
 
     Attributes:
-        client_id: Its own name for itself; empty if it does not say.
-        user: Whose it says that it is.
-        is_private: Whether it speaks TLS.
-        groups: What it has said that it publishes and subscribes to.
-        voice: How it can be spoken to; None: not at all.
+        client_id: The id that the client sent; empty if it sent none.
+        user: The user name that the client claims.
+        is_private: Whether the connection uses TLS.
+        groups: The client's publications and subscriptions, from its Settings.
+        channel: The client's Telemetry stream; None if it has none.
     """
 
     __slots__ = (
@@ -81,7 +81,7 @@ class GrpcClient:
     )
 
     def __init__(self, number: int, client_id: str, call: Call, user: str = "") -> None:
-        """Takes a client with its first call; `number` is unique among all connections."""
+        """Create a client from its first call. `number` must be unique among connections."""
         self.id = number
         self.client_id = client_id
         self.user = user
@@ -97,7 +97,7 @@ class GrpcClient:
     def __repr__(self) -> str:
         return f"<GrpcClient {self.id} {self.client_id} {self.peer_host}:{self.peer_port}>"
 
-    # --- answers to what the client has asked for ---
+    # --- responses to the client's requests ---
 
     def reply(
         self,
@@ -107,9 +107,11 @@ class GrpcClient:
         remark: str | None = None,
         body: Body = b"",
     ) -> None:
-        """Hands an answer to the call that the request belongs to."""
+        """Pass a response to the call that issued the request."""
         if command.answered:
-            logger.error("request answered twice: code=%d client=%s", command.code, self.client_id)
+            logger.error(
+                "duplicate response to a request: code=%d client=%s", command.code, self.client_id
+            )
             return
         command.answered = True
         command.answer(code, ext, remark, body)
@@ -117,31 +119,31 @@ class GrpcClient:
     def reply_error(
         self, command: Request, error: BaseException, ext: dict[str, object] | None = None
     ) -> None:
-        """Answers with an error's code and text, and whether the request may have taken effect."""
+        """Respond with an error's code and text, and whether the outcome is unknown."""
         code, fields, remark = error_answer(error)
         self.reply(command, code, {**fields, **ext} if ext else fields, remark)
 
     def flush(self) -> None:
-        """Does nothing: answers leave at the end of the turn."""
+        """Do nothing: responses are flushed at the end of the loop iteration."""
 
     def set_aside(self, command: Request) -> None:
-        """Does nothing: calls that wait hold up no others."""
+        """Do nothing: a waiting call does not block other calls."""
 
-    # --- what the broker says by itself ---
+    # --- broker-initiated requests ---
 
     def send_oneway(self, code: int, ext: Ext = None, body: Body = b"") -> None:
-        """Tells the client something, if it listens."""
+        """Send a one-way request if the client has a Telemetry stream."""
         if self.voice is not None:
             self.voice.tell(code, ext, body)
 
     async def request(
         self, code: int, ext: Ext = None, body: Body = b"", timeout_s: float = 3.0
     ) -> Command:
-        """Asks the client something.
+        """Send a request to the client and wait for the response.
 
         Raises:
-            ConnectFailedError: It does not listen.
-            DLedgerError: It did not answer, or such clients cannot be asked that.
+            ConnectFailedError: The client has no Telemetry stream.
+            DLedgerError: No response arrived, or 5.x clients do not support the request.
         """
         if self.voice is None:
             raise ConnectFailedError(f"{self.client_id} has no Telemetry stream")
@@ -154,15 +156,15 @@ class ClientTable:
     def __init__(
         self, on_lost: Callable[[GrpcClient], None], on_connection_lost: Callable[[object], None]
     ) -> None:
-        """Makes an empty table; tells the arguments of each client and connection that is gone."""
+        """Create an empty table. The callbacks receive each lost client and connection."""
         self._on_lost = on_lost
         self._on_connection_lost = on_connection_lost
-        # By the id and the user that a client names: neither takes another's place.
+        # Keyed by client id and user, so one user cannot replace another user's client.
         self._connections: dict[object, dict[tuple[str, str], GrpcClient]] = {}
         self._numbers = itertools.count(_FIRST_ID)
 
     def of(self, call: Call, user: str = "") -> GrpcClient:
-        """Returns the client that makes a call for a user, as far as they say who they are.
+        """Return the client for a call's client id and `user`, creating it if necessary.
 
         Raises:
             FlowControlError: Too many clients share the connection.
@@ -176,13 +178,13 @@ class ClientTable:
         if client is None:
             if len(clients) >= CLIENTS_PER_CONNECTION_MAX:
                 raise FlowControlError(
-                    f"{CLIENTS_PER_CONNECTION_MAX} clients share one connection already"
+                    f"too many clients on one connection: the limit is {CLIENTS_PER_CONNECTION_MAX}"
                 )
             client = clients[key] = GrpcClient(next(self._numbers), client_id, call, user)
         return client
 
     def leave(self, client: GrpcClient) -> None:
-        """Forgets a client that has said goodbye."""
+        """Remove a client that has terminated."""
         clients = self._connections.get(client.connection, {})
         key = client.client_id, client.user
         if clients.get(key) is client:
@@ -190,7 +192,7 @@ class ClientTable:
             self._forget(client)
 
     def connection_lost(self, connection: object) -> None:
-        """Forgets the clients of a connection."""
+        """Remove all clients of a closed connection."""
         self._on_connection_lost(connection)
         for client in self._connections.pop(connection, {}).values():
             self._forget(client)

@@ -1,7 +1,7 @@
-"""From a message as 5.x clients send it to what is stored of it. Pure.
+"""Validation of 5.x messages and conversion to the stored form. No I/O.
 
-What is refused here, RocketMQ's proxy refuses too, by the same codes; our limits are its limits,
-but for delays, which may be as long as those of other clients.
+The limits and status codes match RocketMQ's proxy. The exception is the maximum delay, which is the
+same as for remoting clients.
 """
 
 from __future__ import annotations
@@ -27,37 +27,37 @@ from dledger.model import TopicConfig
 MESSAGE_GROUP_BYTES_MAX: Final = 64
 USER_PROPERTIES_MAX: Final = 128
 USER_PROPERTIES_BYTES_MAX: Final = 16 * 1024
-_SHORT: Final = 1024  # letters of tag and keys that need no look at the limit
+_SHORT: Final = 1024  # tag and keys up to this many characters cannot exceed the size limit
 RECOVERY_S_MAX: Final = 3600
 TRACE_CONTEXT: Final = "TRACE_CONTEXT"
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _ANY_QUEUE: Final = -1
-_PLAIN: Final = (MessageType.NORMAL, MessageType.PRIORITY)  # nothing else makes them what they are
+_PLAIN: Final = (MessageType.NORMAL, MessageType.PRIORITY)  # need no type-specific properties
 _QUEUES_AS_TEMPLATE: Final = 2**31 - 1
-_GZIP: Final = int(Encoding.GZIP)  # the last of the encodings
-_ZLIB_OR_GZIP: Final = 47  # window bits: whichever header there is
+_GZIP: Final = int(Encoding.GZIP)  # the highest known encoding
+_ZLIB_OR_GZIP: Final = 47  # window bits that detect the header automatically
 _PREPARED: Final = int(MessageFlag.TRANSACTION_PREPARED)
 
 
 class Checked(NamedTuple):
-    """A message that may be stored.
+    """A message that passed validation.
 
     Attributes:
-        type_: What is special about it.
-        message: What it consists of.
+        type_: The message type.
+        message: The properties and body to store.
     """
 
     type_: MessageType
     message: LoneMessage
 
     def header(self, topic: str) -> SendHeader:
-        """Returns the header of a send with this message."""
+        """Return the header of a send request for this message."""
         return SendHeader(
-            producer_group=topic,  # who is asked about transactions; see `membership`
+            producer_group=topic,  # receives transaction checks; see `heartbeats`
             topic=topic,
             default_topic_queue_count=_QUEUES_AS_TEMPLATE,
-            queue_id=_ANY_QUEUE,  # for one client's choice is nothing to another
+            queue_id=_ANY_QUEUE,  # the broker selects the queue; clients choose inconsistently
             sys_flag=_PREPARED if self.type_ == MessageType.TRANSACTION else 0,
             born_timestamp_ms=self.message.born_timestamp_ms,
             properties=self.message.properties,
@@ -68,16 +68,16 @@ class Checked(NamedTuple):
 def check_message(
     message: pb.Message, topic: TopicConfig | None, *, now_ms: int, delay_max_ms: int
 ) -> Checked:
-    """Returns what a message consists of.
+    """Validate a message and convert it to the stored form.
 
     Args:
-        message: As the client sent it.
-        topic: Where it goes; None if this replica does not know the topic.
-        now_ms: The present.
-        delay_max_ms: How far ahead a delivery time may lie.
+        message: The message as the client sent it.
+        topic: The destination; None if this replica does not know the topic.
+        now_ms: The current wall time.
+        delay_max_ms: The maximum delay.
 
     Raises:
-        CallRefusedError: Something of it breaks a rule.
+        CallRejectedError: The message is invalid.
     """
     system = message.system_properties
     type_ = type_of(system)
@@ -89,7 +89,9 @@ def check_message(
     if tag:
         _check(tag, "tag", Code.ILLEGAL_MESSAGE_TAG)
         if "|" in tag:
-            raise CallRefusedError(Code.ILLEGAL_MESSAGE_TAG, f"tag {tag[:80]!r} holds '|'")
+            raise CallRefusedError(
+                Code.ILLEGAL_MESSAGE_TAG, (f"invalid tag {tag[:80]!r}: must not contain '|'")
+            )
         text += f"TAGS\x01{tag}\x02"
     if each := system.keys:
         for key in each:
@@ -123,40 +125,45 @@ def _joined(named: Mapping[str, str]) -> str:
 def _special(
     system: pb.SystemProperties, type_: MessageType, deliver_ms_max: int
 ) -> dict[str, str]:
-    """Returns the properties that make a message one of a type."""
+    """Return the properties of a FIFO, delayed or transactional message."""
     if type_ == MessageType.FIFO:
         group = system.message_group
         _check(group, "message group", Code.ILLEGAL_MESSAGE_GROUP)
         if len(group.encode()) >= MESSAGE_GROUP_BYTES_MAX:
-            text = f"message group {group!r} has more than {MESSAGE_GROUP_BYTES_MAX - 1} bytes"
+            text = f"message group {group!r} is longer than {MESSAGE_GROUP_BYTES_MAX - 1} bytes"
             raise CallRefusedError(Code.ILLEGAL_MESSAGE_GROUP, text)
         return {Property.SHARDING_KEY: group}
     if type_ == MessageType.DELAY:
         deliver_ms = milliseconds(system.delivery_timestamp)
         if not 0 <= deliver_ms <= deliver_ms_max:
-            text = f"the delivery time lies further ahead than timers.delay_max_s: {deliver_ms} ms"
+            text = (
+                f"invalid delivery time {deliver_ms} ms: expected 0 to now plus timers.delay_max_s"
+            )
             raise CallRefusedError(Code.ILLEGAL_DELIVERY_TIME, text)
         return {Property.TIMER_DELIVER_MS: str(deliver_ms)}
     named = {Property.TRANSACTION_PREPARED: "true"}
     if system.HasField("orphaned_transaction_recovery_duration"):
         seconds = system.orphaned_transaction_recovery_duration.seconds
         if not 0 <= seconds <= RECOVERY_S_MAX:
-            text = f"a transaction is recovered after {RECOVERY_S_MAX} s at most, not {seconds}"
+            text = (
+                f"invalid transaction recovery duration {seconds} s: expected 0 to "
+                f"{RECOVERY_S_MAX} s"
+            )
             raise CallRefusedError(Code.BAD_REQUEST, text)
         named[Property.CHECK_IMMUNITY_SECONDS] = str(seconds)
     return named
 
 
 def _check_users(users: Mapping[str, str], size: int) -> None:
-    """Refuses a user's properties; `size` is that of what counts with them."""
+    """Validate user properties. `size` is the bytes of tag and keys, which share the limit."""
     if len(users) > USER_PROPERTIES_MAX:
-        text = f"{len(users)} properties are more than {USER_PROPERTIES_MAX}"
+        text = f"too many properties: {len(users)}, the limit is {USER_PROPERTIES_MAX}"
         raise CallRefusedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
     for name, value in users.items():
         _check(name, "property name", Code.ILLEGAL_MESSAGE_PROPERTY_KEY)
         _check(value, f"value of property {name[:80]}", Code.ILLEGAL_MESSAGE_PROPERTY_KEY)
         if name in RESERVED_PROPERTIES:
-            text = f"property name {name} means something to brokers; choose another"
+            text = f"property name {name} is reserved; choose another"
             raise CallRefusedError(Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
         size += len(name.encode()) + len(value.encode())
     if size > USER_PROPERTIES_BYTES_MAX:
@@ -165,23 +172,25 @@ def _check_users(users: Mapping[str, str], size: int) -> None:
 
 
 def _check(text: str, what: str, code: Code) -> None:
-    """Refuses what could not be told from nothing, or would take the properties apart."""
+    """Reject a blank value, or one with control characters, which delimit stored properties."""
     if not text or text.isspace():
         raise CallRefusedError(code, f"the {what} is blank")
     if not text.isprintable() and _CONTROL.search(text):
-        raise CallRefusedError(code, f"the {what} holds control characters: {text[:80]!r}")
+        raise CallRefusedError(code, f"the {what} contains control characters: {text[:80]!r}")
 
 
 def _body(body: bytes, system: pb.SystemProperties) -> bytes:
-    """Returns the body as its producer made it."""
+    """Verify the digest and size of a body and return it uncompressed."""
     if system.HasField("body_digest"):
         _check_digest(body, system.body_digest)
     encoding = system.body_encoding
     if encoding == _GZIP:
-        # Consumers of other kinds could not read it.
+        # Remoting consumers cannot decompress gzip.
         body = _inflated(body)
     elif encoding > _GZIP or encoding < 0:
-        raise CallRefusedError(Code.BAD_REQUEST, f"body encoding {encoding} is unknown")
+        raise CallRefusedError(
+            Code.BAD_REQUEST, (f"unknown body encoding {encoding}: expected IDENTITY or GZIP")
+        )
     if not body:
         raise CallRefusedError(Code.MESSAGE_BODY_EMPTY, "the message has no body")
     if len(body) > MESSAGE_BODY_BYTES_MAX:
@@ -195,16 +204,18 @@ def _inflated(body: bytes) -> bytes:
     try:
         inflated = inflater.decompress(body, MESSAGE_BODY_BYTES_MAX + 1)
     except zlib.error as error:
-        raise CallRefusedError(Code.MESSAGE_CORRUPTED, f"the body is damaged: {error}") from error
+        raise CallRefusedError(
+            Code.MESSAGE_CORRUPTED, f"the compressed body is corrupt: {error}"
+        ) from error
     if not inflater.eof and len(inflated) <= MESSAGE_BODY_BYTES_MAX:
-        raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the body is torn")
+        raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the compressed body is truncated")
     return inflated
 
 
 def _check_digest(body: bytes, digest: pb.Digest) -> None:
     found = digest.checksum.upper()
     match digest.type:
-        case DigestType.CRC32:  # clients differ in how many digits they write
+        case DigestType.CRC32:  # clients differ in zero padding
             found, right = found.lstrip("0"), f"{crc32(body):X}".lstrip("0")
         case DigestType.MD5:
             right = md5(body, usedforsecurity=False).hexdigest().upper()

@@ -1,4 +1,4 @@
-"""Stored messages as 5.x clients get them. Pure."""
+"""Conversion of stored messages to the protobuf messages of 5.x clients. No I/O."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _DELAYS: Final = (
     Property.TIMER_DELAY_SECONDS,
     Property.TIMER_DELAY_MS,
     Property.TIMER_DELIVER_MS,
-    Property.REAL_TOPIC,  # what is left of them after the delivery
+    Property.REAL_TOPIC,  # remains after a delayed message is delivered
 )
 _AFTER: Final = frozenset((Property.TIMER_DELAY_SECONDS, Property.TIMER_DELAY_MS))
 _HIDDEN: Final = RESERVED_PROPERTIES | {Property.SHARDING_KEY, TRACE_CONTEXT}
 _INT32_MAX: Final = 2**31 - 1
-_TIME_MAX_MS: Final = 253_402_300_799_999  # the end of the year 9999, as for protobuf's Timestamp
+_TIME_MAX_MS: Final = 253_402_300_799_999  # end of the year 9999, the limit of protobuf's Timestamp
 _DIGITS_MAX: Final = 19
 _COMPRESSED: Final = int(MessageFlag.COMPRESSED)
 
@@ -33,27 +33,27 @@ def encode_message(
     receipt_handle: str = "",
     into: pb.Message | None = None,
 ) -> pb.Message:
-    """Returns a message as clients get it; its body as its producer gave it.
+    """Convert a stored message to a protobuf message with an uncompressed body.
 
     Numbers that the producer chose are clamped to the range of their fields: an error here, or in
     the client's decoder, would fail every message of the response.
 
     Args:
-        message: As read; its body is inflated where it stands.
-        topic: As the client calls it.
+        message: The stored message. Its body is decompressed in place.
+        topic: The topic as the client names it.
         receipt_handle: Empty if the message was not popped.
-        into: An empty one, to be filled; it is cheaper than to copy one into an answer.
+        into: An empty message to fill, which avoids a copy into the response.
     """
-    # Not all clients can read all codecs. A body that is damaged stays as it is.
+    # Not all clients support all codecs. A corrupt body is passed on unchanged.
     is_whole = not message.sys_flag & _COMPRESSED or inflate(message)
     result = pb.Message() if into is None else into
     named = message.properties
     result.topic.CopyFrom(topic)
     result.body = message.body
-    # Field by field: what is built apart costs three times as much.
+    # Set fields in place: building submessages separately costs three times as much.
     properties = result.system_properties
     properties.message_id = message.unique_key or message.offset_message_id
-    # Required: clients compare it, and some do not survive one that is wrong.
+    # Required: clients verify the digest, and some crash on a mismatch.
     properties.body_digest.type = DigestType.MD5
     properties.body_digest.checksum = digest(message.body)
     properties.body_encoding = Encoding.IDENTITY if is_whole else Encoding.GZIP
@@ -72,7 +72,7 @@ def encode_message(
     properties.keys.extend(message.keys)
     if receipt_handle:
         properties.receipt_handle = receipt_handle
-    # For what is optional, being there counts.
+    # Clients test optional fields for presence, so leave empty ones unset.
     if tag := named.get(Property.TAGS):
         properties.tag = tag
     if message_group := named.get(Property.SHARDING_KEY):
@@ -98,18 +98,18 @@ def encode_message(
 
 
 def digest(body: bytes) -> str:
-    """Returns the checksum of a body, as all clients spell it."""
+    """Return the MD5 checksum of a body in upper-case hex, which all clients accept."""
     return hashlib.md5(body, usedforsecurity=False).hexdigest().upper()
 
 
 def set_time(time: pb.Timestamp, time_ms: int) -> None:
-    """Sets a time since the epoch."""
+    """Set a protobuf timestamp from milliseconds since the epoch."""
     time.seconds = time_ms // 1000
     time.nanos = time_ms % 1000 * 1_000_000
 
 
 def milliseconds(time: pb.Duration | pb.Timestamp) -> int:
-    """Returns a duration, or a time since the epoch; what is less than one is cut off."""
+    """Convert a protobuf duration or timestamp to milliseconds, rounding down."""
     return time.seconds * 1000 + time.nanos // 1_000_000
 
 

@@ -1,10 +1,10 @@
-"""Health checks as orchestrators, balancers and clients of gRPC make them: `grpc.health.v1`.
+"""The standard gRPC health service, `grpc.health.v1`.
 
-    no service's name          SERVING as long as the event loop turns, as /live over HTTP
-    the messaging service's    SERVING if this replica can be counted on, as /ready
+    empty service name       SERVING while the event loop runs, like HTTP /live
+    the messaging service    SERVING if this replica is ready, like HTTP /ready
 
-So a group that has lost its majority is not started anew by a liveness probe. Who asks needs no
-user: probes cannot sign.
+A liveness probe therefore does not restart a broker group that has lost its quorum. Health checks
+need no authentication, because probes cannot sign calls.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dledger.grpc.calls import Call, GrpcError, GrpcStatus, Stream
 from dledger.grpc.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 SERVICE: Final = "grpc.health.v1.Health"
-LOOK_S: Final = 1.0  # how often those who watch a service are told of a change
+LOOK_S: Final = 1.0  # how often a watched service is checked for changes
 _Status = HealthCheckResponse.ServingStatus
 WhyNot = Callable[[], Awaitable[str]]
 DESCRIPTION: Final = describe(
@@ -36,14 +36,15 @@ DESCRIPTION: Final = describe(
 
 
 class HealthService:
-    """Answers health checks."""
+    """Handlers for the Check and Watch methods."""
 
     def __init__(self, services: Mapping[str, WhyNot], tasks: Tasks) -> None:
-        """Takes what can be asked about.
+        """Create the service.
 
         Args:
-            services: By name, what returns why it cannot be counted on; "" if it can.
-            tasks: Owner of the checks under way.
+            services: A probe for each service name. It returns "" if the service is ready,
+                otherwise the reason.
+            tasks: Owner of the running probes.
         """
         self._states = {name: _State(name, why_not, tasks) for name, why_not in services.items()}
         self.methods: Mapping[str, Callable[[Call], Stream]] = {
@@ -54,36 +55,36 @@ class HealthService:
     def _check(self, call: Call, name: str) -> None:
         state = self._states.get(name)
         if state is None:
-            raise GrpcError(GrpcStatus.NOT_FOUND, f"there is no service {name[:80]}")
+            raise GrpcError(GrpcStatus.NOT_FOUND, f"unknown service {name[:80]}")
         state.check(call)
 
     def _watch(self, call: Call, name: str) -> None:
         state = self._states.get(name)
         if state is None:
-            call.write(_answer(_Status.SERVICE_UNKNOWN))  # the protocol has the call stay open
+            call.write(_answer(_Status.SERVICE_UNKNOWN))  # the protocol keeps the call open
         else:
             state.watch(call)
 
 
 class _State:
-    """A service's state: asked once at a time, however many want to know it."""
+    """The health of one service. Concurrent callers share one probe."""
 
     def __init__(self, name: str, why_not: WhyNot, tasks: Tasks) -> None:
         self._name = name
         self._why_not = why_not
         self._tasks = tasks
         self._checking: list[Call] = []
-        self._watching: dict[Call, _Status] = {}  # and what each was told last
+        self._watching: dict[Call, _Status] = {}  # the last status sent to each watcher
         self._news = asyncio.Event()
         self._is_asking = False
 
     def check(self, call: Call) -> None:
-        """Answers a call."""
+        """Respond to a call with the result of the next probe."""
         self._checking.append(call)
         self._ask()
 
     def watch(self, call: Call) -> None:
-        """Tells a call the state now, and each other one from now on."""
+        """Send the current status to a call, and then every change."""
         self._watching[call] = _Status.UNKNOWN
         call.on_closed = partial(self._leave, call)
         self._ask()
@@ -116,7 +117,7 @@ class _State:
 
 
 class _Asking:
-    """Takes a call's only request, and hands it on when it is whole."""
+    """A stream that collects a call's single request and dispatches it on half-close."""
 
     def __init__(self, call: Call, ask: Callable[[Call, str], None]) -> None:
         self._call = call
@@ -124,15 +125,19 @@ class _Asking:
         self._message: bytes | None = None
 
     def on_message(self, message: bytes) -> None:
-        """Takes the request."""
+        """Store the request."""
         if self._message is not None:
-            raise GrpcError(GrpcStatus.INVALID_ARGUMENT, f"{self._call.method} takes one message")
+            raise GrpcError(
+                GrpcStatus.INVALID_ARGUMENT, (f"{self._call.method} expects one message, got more")
+            )
         self._message = message
 
     def on_half_closed(self) -> None:
-        """Answers it."""
+        """Decode and dispatch the request."""
         if self._message is None:
-            raise GrpcError(GrpcStatus.INVALID_ARGUMENT, f"{self._call.method} takes a message")
+            raise GrpcError(
+                GrpcStatus.INVALID_ARGUMENT, (f"{self._call.method} expects one message, got none")
+            )
         try:
             name = HealthCheckRequest.FromString(self._message).service
         except DecodeError as error:

@@ -1,10 +1,11 @@
-"""Who of the 5.x clients is there, and in which groups: Heartbeat and NotifyClientTermination.
+"""Handlers for Heartbeat and NotifyClientTermination; group membership of 5.x clients.
 
-The members are those of the broker's one registry. What a client subscribes to or publishes to
-stands in its Settings, which may come late, or never: then its heartbeat is all there is.
+5.x clients are recorded in the same registry as remoting clients. Their subscriptions and
+publications arrive in Settings on the Telemetry stream. Settings may arrive late or never; until
+then only the heartbeat is known.
 
-Producers have no group. They join one for each topic that they publish to, under the topic's name:
-its members are asked about open transactions of the topic, as long as there is a way to ask them.
+5.x producers have no producer group. They join one group per topic, named after the topic. Its
+members receive the topic's transaction checks while their Telemetry stream is open.
 """
 
 from __future__ import annotations
@@ -33,18 +34,18 @@ OK = pb.Status(code=Code.OK, message="OK")
 
 
 class Membership:
-    """Keeps the registry up to date about 5.x clients."""
+    """Handlers that keep 5.x clients up to date in the client registry."""
 
     def __init__(
         self, clients: ClientProcessor, table: ClientTable, renewal: Renewal, clock: Clock
     ) -> None:
-        """Takes its parts.
+        """Create the handlers.
 
         Args:
-            clients: The broker's members.
-            table: Who is connected.
-            renewal: Keeps the messages of those that are alive.
-            clock: Tells newer subscriptions from older ones.
+            clients: The broker's client registry.
+            table: The connected gRPC clients.
+            renewal: Renews the leases of live push consumers.
+            clock: Source of subscription versions.
         """
         self._clients = clients
         self._clock = clock
@@ -53,11 +54,11 @@ class Membership:
 
     @rpc("Heartbeat", pb.HeartbeatRequest, pb.HeartbeatResponse, needs=[GROUP_IF_NAMED])
     def heartbeat(self, call: ServiceCall, request: pb.HeartbeatRequest) -> None:
-        """Notes that a client is there. One that does not say who it is only tries the way here."""
+        """Record a heartbeat. A call without a client id is only a connectivity probe."""
         client = call.client
         if client.client_id:
             if client.groups is None and request.group.name:
-                # Until it says what it subscribes to.
+                # Register without subscriptions until its Settings arrive.
                 group = ConsumerData(group=request.group.name, consume_type="CONSUME_POP")
                 self._enrol(client, _heartbeat_of(client, consumers=[group], is_complete=False))
             else:
@@ -73,7 +74,7 @@ class Membership:
         needs=[GROUP_IF_NAMED],
     )
     def terminate(self, call: ServiceCall, request: pb.NotifyClientTerminationRequest) -> None:
-        """Takes leave of a client."""
+        """Unregister a client."""
         self._renewal.left(call.client.client_id)
         self._table.leave(call.client)
         call.reply(pb.NotifyClientTerminationResponse(status=OK))
@@ -85,23 +86,23 @@ class Membership:
         needs=[NOTHING],
     )
     def subscribe_lite(self, call: ServiceCall, request: pb.SyncLiteSubscriptionRequest) -> None:
-        """Refuses what only lite consumers ask for."""
-        call.refuse(Code.NOT_IMPLEMENTED, "this broker has no lite topics")
+        """Reject the call: lite topics are not supported."""
+        call.refuse(Code.NOT_IMPLEMENTED, "lite topics are not supported")
 
     def publishes(self, client: GrpcClient, topics: Sequence[str]) -> None:
-        """Takes a client in as a producer for topics.
+        """Register a client as a producer for `topics`.
 
         Raises:
-            DLedgerError: A limit is reached, or a name is no name of a topic.
+            DLedgerError: A limit is reached, or a topic name is invalid.
         """
         self._said(client, _heartbeat_of(client, producers=topics))
 
     def subscribes(self, client: GrpcClient, settings: pb.Subscription) -> None:
-        """Takes a client in as a member of its group.
+        """Register a client as a member of its consumer group.
 
         Raises:
-            DLedgerError: A limit is reached, a name or filter is wrong, or the group wants its
-                members to agree.
+            DLedgerError: A limit is reached, a name or filter is invalid, or the group requires
+                identical subscriptions and this one differs.
         """
         group = ConsumerData(
             group=settings.group.name,
@@ -113,12 +114,12 @@ class Membership:
         self._said(client, _heartbeat_of(client, consumers=[group]))
 
     def refresh(self, client: GrpcClient) -> None:
-        """Notes that a client is still there."""
+        """Renew a client's registration."""
         if client.groups is not None:
             self._enrol(client, client.groups)
 
     def cannot_be_asked(self, client: GrpcClient) -> None:
-        """Takes note that there is no way any more to ask a client something."""
+        """Unregister a producer that can no longer receive transaction checks."""
         if client.groups is not None and client.groups.producers:
             self._clients.connection_lost(cast("Connection", client))
             client.groups = None

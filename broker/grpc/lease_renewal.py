@@ -1,8 +1,8 @@
-"""Knows the push consumers that are connected here, so that they keep their messages.
+"""Lease renewal for the 5.x push consumers connected to this replica.
 
-Push consumers leave it to the broker to keep messages from others while they work on them. The
-leader does (`broker.pop.leases`), for as long as it hears of a consumer; each replica tells it
-about those that are connected there.
+Push consumers rely on the broker to keep their messages invisible while they process them. The
+leader extends the leases (`broker.pop.leases`) as long as the consumer is reported alive. Each
+replica reports the consumers that are connected to it.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from dledger.remoting.client import RemotingClient
 logger = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0
-# What a consumer still has then has certainly arrived, and it takes its time.
+# A message still unacked after this time is assumed to have arrived and to be in processing.
 SETTLED_S: Final = 1.0
-# How often the leader hears of a consumer that goes on working.
+# Interval between reports of a consumer that still has leases.
 RENEW_S: Final = 15.0
-# A consumer whose connection broke comes back at once, or it is gone.
+# A consumer that has not reconnected within this time is considered gone.
 GONE_S: Final = 5.0
 FORGOTTEN_S: Final = 60.0
 CONSUMERS_MAX: Final = 65_536
@@ -43,16 +43,16 @@ REPORT_TIMEOUT_S: Final = 3.0
 
 
 class Answer(Protocol):
-    """A call that has been answered; `dledger.grpc.calls.Call` is one."""
+    """A call whose response has been written. Implemented by `dledger.grpc.calls.Call`."""
 
     @property
     def unwritten_bytes(self) -> int:
-        """What has not left yet."""
+        """The number of response bytes not yet sent."""
         ...
 
 
 class _Arriving(NamedTuple):
-    """Messages on their way to a consumer."""
+    """Messages in transit to a consumer."""
 
     given_s: float
     answer: Answer
@@ -61,14 +61,14 @@ class _Arriving(NamedTuple):
 
 @dataclass(slots=True)
 class _Consumer:
-    """A push consumer.
+    """The state of one push consumer.
 
     Attributes:
-        connection: On which it was heard last.
-        seen_s: When that was.
-        lost_s: When that connection broke; None: it stands.
-        reported_s: When the leader heard of it last, or there was nothing to say.
-        arriving: What is not known yet to have arrived.
+        connection: The connection on which the consumer was last seen.
+        seen_s: When it was last seen.
+        lost_s: When that connection was lost; None while it is open.
+        reported_s: When it was last reported to the leader, or found to have no leases.
+        arriving: Deliveries not yet reported to the leader as received.
     """
 
     connection: object
@@ -79,21 +79,21 @@ class _Consumer:
 
 
 class LiveConsumers:
-    """The table of them. Pure; times are those of one steady clock."""
+    """The table of live push consumers. No I/O; all times are from one monotonic clock."""
 
     def __init__(
         self, holds_messages: Callable[[str], bool], is_out: Callable[[HeldRun], bool]
     ) -> None:
-        """Makes an empty table.
+        """Create an empty table.
 
         Args:
-            holds_messages: Whether messages are kept for a client, by its id.
-            is_out: Whether anything of a run is not acknowledged yet.
+            holds_messages: Returns whether the client with this id has leases.
+            is_out: Returns whether a run still has unacked messages.
         """
         self._holds_messages = holds_messages
         self._is_out = is_out
         self._consumers: dict[str, _Consumer] = {}
-        self._ids_of: dict[object, set[str]] = {}  # by connection, as far as they are heard there
+        self._ids_of: dict[object, set[str]] = {}  # client ids by their latest connection
         self._gone: dict[str, Gone] = {}
         self._returned: list[HeldRun] = []
 
@@ -101,7 +101,7 @@ class LiveConsumers:
         return len(self._consumers) + len(self._gone) + len(self._returned)
 
     def seen(self, client_id: str, connection: object, now_s: float, *, is_push: bool) -> None:
-        """Takes note of a sign of life; only push consumers are new here."""
+        """Record activity of a client. An unknown client is added only if `is_push` is set."""
         consumer = self._consumers.get(client_id)
         if consumer is None:
             if is_push and client_id and len(self._consumers) < CONSUMERS_MAX:
@@ -110,8 +110,8 @@ class LiveConsumers:
                 self._ids_of.setdefault(connection, set()).add(client_id)
             return
         if consumer.lost_s is not None:
-            # Whether the last messages on the old connection have arrived, nobody knows: they
-            # come again when their time is over.
+            # The last messages on the old connection may not have arrived. Do not renew them: they
+            # are redelivered when their invisibility expires.
             consumer.arriving.clear()
             consumer.lost_s = None
         if consumer.connection is not connection:
@@ -121,13 +121,13 @@ class LiveConsumers:
         consumer.seen_s = now_s
 
     def given(self, client_id: str, answer: Answer, runs: Sequence[HeldRun], now_s: float) -> None:
-        """Takes note of messages that were written to a consumer."""
+        """Record messages that were written to a consumer."""
         consumer = self._consumers.get(client_id)
         if consumer is not None and consumer.lost_s is None:
             consumer.arriving.append(_Arriving(now_s, answer, runs))
 
     def not_given(self, runs: Sequence[HeldRun], client_id: str = "") -> None:
-        """Takes note of messages that did not reach whoever asked for them."""
+        """Record popped messages that did not reach their consumer."""
         consumer = self._consumers.get(client_id)
         if consumer is not None:
             consumer.arriving = [a for a in consumer.arriving if a.runs is not runs]
@@ -135,23 +135,23 @@ class LiveConsumers:
             self._returned.extend(runs)
 
     def left(self, client_id: str) -> None:
-        """Takes note of a consumer that has said goodbye."""
+        """Record that a consumer has terminated."""
         if client_id in self._consumers:
             self._end(client_id, is_certain=True)
 
     def connection_lost(self, connection: object, now_s: float) -> None:
-        """Takes note of a connection that broke."""
+        """Record that a connection was lost."""
         for client_id in self._ids_of.pop(connection, ()):
             self._consumers[client_id].lost_s = now_s
 
     def report(self, replica: str, now_s: float) -> HolderReport | None:
-        """Returns what the leader has to know now, None if that is nothing."""
+        """Return the next report for the leader, or None if there is nothing to report."""
         for client_id, consumer in list(self._consumers.items()):
             lost_s = consumer.lost_s
             if lost_s is not None and now_s >= lost_s + GONE_S:
                 self._end(client_id, is_certain=False)
             elif now_s >= consumer.seen_s + FORGOTTEN_S:
-                self._forget(client_id)  # the leader has noticed by itself
+                self._forget(client_id)  # its leases have already expired on the leader
         living: list[Living] = []
         for client_id, consumer in self._consumers.items():
             if len(living) < HOLDERS_PER_COMMAND_MAX and consumer.lost_s is None:
@@ -168,7 +168,7 @@ class LiveConsumers:
         return HolderReport(replica, living, gone, returned)
 
     def reported(self, report: HolderReport, now_s: float) -> None:
-        """Takes note that the leader knows a report."""
+        """Record that the leader has accepted a report."""
         for living in report.living:
             consumer = self._consumers.get(living.client_id)
             if consumer is not None:
@@ -180,7 +180,7 @@ class LiveConsumers:
         del self._returned[: len(report.returned)]
 
     def _settled(self, consumer: _Consumer, now_s: float) -> list[HeldRun]:
-        """Returns what has arrived and is not done with; forgets what is."""
+        """Return the runs that have arrived and are still unacked. Drop fully acked runs."""
         settled: list[HeldRun] = []
         arriving = []
         for each in consumer.arriving:
@@ -215,10 +215,9 @@ class LiveConsumers:
 
 
 class Renewal:
-    """Reports the consumers of this replica to the leader. Loop only."""
+    """Reporter of this replica's push consumers to the leader. Call on the event loop."""
 
     def __init__(self, context: BrokerContext, holds: PopHolds, client: RemotingClient) -> None:
-        """Prepares it; nothing runs until there is a consumer."""
         self._context = context
         self._holds = holds
         self._client = client
@@ -226,28 +225,28 @@ class Renewal:
         self._runs = False
 
     def seen(self, client_id: str, connection: object, *, is_push: bool = False) -> None:
-        """Takes note of a sign of life, of push consumers and of whom else it may be."""
+        """Record activity of a client. Only push consumers are tracked."""
         self._consumers.seen(client_id, connection, self._now_s(), is_push=is_push)
         self._begin()
 
     def given(self, client_id: str, answer: Answer, runs: Sequence[HeldRun]) -> None:
-        """Takes note of messages written to a consumer that is to keep them."""
+        """Record messages written to a consumer whose leases the broker renews."""
         self._consumers.given(client_id, answer, runs, self._now_s())
 
     def not_given(self, runs: Sequence[HeldRun], client_id: str = "") -> None:
-        """Has messages come again soon: who asked for them did not get them."""
+        """Schedule early redelivery of messages that did not reach their consumer."""
         self._consumers.not_given(runs, client_id)
         self._begin()
 
     def left(self, client_id: str) -> None:
-        """Takes note of a consumer that has said goodbye."""
+        """Record that a consumer has terminated."""
         self._consumers.left(client_id)
 
     def connection_lost(self, connection: object) -> None:
-        """Takes note of a connection that broke."""
+        """Record that a connection was lost."""
         self._consumers.connection_lost(connection, self._now_s())
 
-    # --- inside ---------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------
 
     def _begin(self) -> None:
         if not self._runs and len(self._consumers):
@@ -267,7 +266,7 @@ class Renewal:
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                logger.debug("consumers not reported: %s", error)  # again at the next look
+                logger.debug("cannot report consumers to the leader: %s", error)  # will be retried
             else:
                 self._consumers.reported(report, now_s)
         self._runs = False

@@ -1,4 +1,4 @@
-"""The port for 5.x clients. What serves them is loaded when the first one comes."""
+"""The gRPC port for 5.x clients. The service is loaded on the first connection."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SERVICE_NAME = "apache.rocketmq.v2.MessagingService"
 
 
 class GrpcListener:
-    """Serves 5.x clients for as long as the broker runs."""
+    """The broker's gRPC listener."""
 
     def __init__(
         self,
@@ -34,13 +34,13 @@ class GrpcListener:
         handle: Callable[[Connection, Command], None],
         connection_lost: Callable[[Connection], None],
     ) -> None:
-        """Listens to nothing yet.
+        """Create the listener without binding the port.
 
         Args:
-            services: What calls come down to.
-            entrance: What connections go through first.
-            handle: Takes requests of clients of any kind.
-            connection_lost: Is told who of them has gone.
+            services: The broker components that the handlers use.
+            entrance: The acceptor for new connections.
+            handle: The dispatcher's entry point for remoting requests.
+            connection_lost: Called for each client that disconnects.
         """
         self._services = services
         self._handle = handle
@@ -57,11 +57,11 @@ class GrpcListener:
 
     @property
     def port(self) -> int:
-        """The port bound."""
+        """The bound port."""
         return self._server.port
 
     async def start(self, host: str, port: int) -> None:
-        """Listens, and lets the rest of the broker know where.
+        """Start listening and publish the address in the broker context.
 
         Raises:
             ConfigError: The address cannot be bound.
@@ -71,23 +71,23 @@ class GrpcListener:
         context.grpc_address = context.config.grpc_address(self.port)
 
     def leave(self) -> None:
-        """Has clients connect elsewhere, while they are served still."""
+        """Tell clients to connect to another replica, but keep serving their calls."""
         if self._service is not None:
             self._service.leave()
 
     async def stop(self, drain_s: float) -> None:
-        """Lets open calls end, and closes all connections."""
+        """Wait up to `drain_s` for open calls, then close all connections."""
         await self._server.stop(drain_s)
 
     async def _load(self) -> Service:
-        # Beside the loop: this takes as long as followers wait for a sign of their leader.
+        # Import in a thread: the import takes about as long as an election timeout.
         await asyncio.to_thread(_import_service)
         from broker.grpc.wiring import make_service
 
         self._service = make_service(
             self._services, handle=self._handle, connection_lost=self._connection_lost
         )
-        logger.info("gRPC is served: address=%s", self._services.context.grpc_address)
+        logger.info("gRPC service loaded: address=%s", self._services.context.grpc_address)
         return self._service
 
 

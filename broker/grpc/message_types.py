@@ -1,8 +1,8 @@
-"""What is special about a message, and which kinds a topic takes. Pure.
+"""Message types of 5.x clients and the types that a topic accepts. No I/O.
 
-RocketMQ's remoting clients have always mixed them, and so a topic takes all but priorities unless
-its attribute `message.type` names one. The attribute holds for 5.x clients, who are told it in
-routes. A topic with priorities takes all that need no order.
+RocketMQ's remoting clients mix types in one topic, so by default a topic accepts every type except
+PRIORITY. The topic attribute `message.type` restricts it to one type. The attribute applies to 5.x
+clients, which learn it from the route. A PRIORITY topic accepts every type except FIFO.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dledger.grpc.codes import Code, MessageType
 from dledger.model import TopicConfig
 
 _ALL: Final = (MessageType.NORMAL, MessageType.FIFO, MessageType.DELAY, MessageType.TRANSACTION)
-# What is known by its name alone; a group without a name is refused as one.
+# Types taken from the declared type alone. FIFO without a message group is rejected later.
 _BARE: Final = (MessageType.FIFO, MessageType.TRANSACTION)
 _BY_NAME: Final[Mapping[str, Sequence[MessageType]]] = MappingProxyType(
     {type_.name: (type_,) for type_ in _ALL}
@@ -27,19 +27,19 @@ _BY_NAME: Final[Mapping[str, Sequence[MessageType]]] = MappingProxyType(
 
 
 def accepted_types(topic: TopicConfig) -> Sequence[MessageType]:
-    """Returns the types that a topic takes."""
+    """Return the message types that a topic accepts."""
     return _BY_NAME.get(topic.attributes.get(TYPE_ATTRIBUTE, "").upper(), _ALL)
 
 
 def type_of(system: pb.SystemProperties) -> MessageType:
-    """Returns what a message is, by what it has, and by what its client calls it.
+    """Determine a message's type from its properties and its declared type.
 
     Raises:
-        CallRefusedError: It is of a type that this broker does not have, or of two at once.
+        CallRejectedError: The type is unsupported, or the properties imply two types.
     """
     named = system.message_type
     if named == MessageType.LITE or system.lite_topic:
-        raise CallRefusedError(Code.NOT_IMPLEMENTED, "this broker has no lite topics")
+        raise CallRefusedError(Code.NOT_IMPLEMENTED, "lite topics are not supported")
     is_timed = system.HasField("delivery_timestamp")
     if not is_timed and not system.message_group:
         if named != MessageType.TRANSACTION and system.HasField("priority"):
@@ -47,37 +47,37 @@ def type_of(system: pb.SystemProperties) -> MessageType:
         return MessageType(named) if named in _BARE else MessageType.NORMAL
     type_ = MessageType.DELAY if is_timed else MessageType.FIFO
     if named == MessageType.TRANSACTION or (is_timed and system.message_group):
-        text = "a message is either in a group, or delayed, or in a transaction"
+        text = "a message can have only one of: message group, delivery time, transaction"
         raise CallRefusedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     return type_
 
 
 def check_type(type_: MessageType, topic: TopicConfig) -> None:
-    """Checks that a topic takes messages of a type.
+    """Check that a topic accepts messages of a type.
 
     Raises:
-        CallRefusedError: It does not.
+        CallRejectedError: The topic does not accept the type.
     """
     if topic.attributes and type_ not in accepted_types(topic):
         text = (
-            f"topic {topic.name} takes {accepted_types(topic)[0].name} messages, not {type_.name}"
+            f"topic {topic.name} accepts {accepted_types(topic)[0].name} messages, not {type_.name}"
         )
         raise CallRefusedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
 
 
 def check_priority(priority: int, type_: MessageType, topic: TopicConfig | None) -> None:
-    """Checks that a message's priority has an effect.
+    """Check that a priority is valid for a message and its topic.
 
     Args:
-        priority: As its client gave it.
-        type_: The message's.
-        topic: Where it goes; None if this replica does not know the topic.
+        priority: The priority that the client set.
+        type_: The message type.
+        topic: The destination; None if this replica does not know the topic.
 
     Raises:
-        CallRefusedError: It has none.
+        CallRejectedError: The priority is negative or would have no effect.
     """
     if type_ == MessageType.FIFO:
-        text = "a message is either in a group or has a priority"
+        text = "a message cannot have both a message group and a priority"
         raise CallRefusedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     if topic is not None and not has_priorities(topic):
         text = (
@@ -85,4 +85,6 @@ def check_priority(priority: int, type_: MessageType, topic: TopicConfig | None)
         )
         raise CallRefusedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     if priority < 0:
-        raise CallRefusedError(Code.BAD_REQUEST, f"priority {priority} is below 0")
+        raise CallRefusedError(
+            Code.BAD_REQUEST, (f"invalid priority {priority}: expected 0 or more")
+        )

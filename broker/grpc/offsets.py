@@ -1,4 +1,4 @@
-"""PullMessage, UpdateOffset, GetOffset and QueryOffset: a queue read from where one likes."""
+"""Handlers for PullMessage, UpdateOffset, GetOffset and QueryOffset."""
 
 from __future__ import annotations
 
@@ -31,10 +31,9 @@ _NOTHING: Final = (ResponseCode.PULL_NOT_FOUND, ResponseCode.PULL_RETRY_IMMEDIAT
 
 
 class Offsets:
-    """Reads queues, and keeps how far groups have come."""
+    """Handlers that read queues by offset and manage consumer offsets."""
 
     def __init__(self, context: BrokerContext) -> None:
-        """Prepares the family."""
         self._context = context
 
     @rpc(
@@ -44,7 +43,7 @@ class Offsets:
         needs=[as_request(RequestCode.PULL_MESSAGE)],
     )
     async def pull(self, call: ServiceCall, request: pb.PullMessageRequest) -> None:
-        """Gives a queue's messages from an offset on, and where to go on; nobody is kept off."""
+        """Stream a queue's messages from an offset, then the next offset. No lease is taken."""
         loop = asyncio.get_running_loop()
         wait_s = poll_time_s(request.long_polling_timeout, call.call.deadline - loop.time())
         queue = request.message_queue
@@ -91,9 +90,11 @@ class Offsets:
         needs=[as_request(RequestCode.UPDATE_CONSUMER_OFFSET)],
     )
     async def update(self, call: ServiceCall, request: pb.UpdateOffsetRequest) -> None:
-        """Stores the next offset that a group will consume of a queue."""
+        """Commit a consumer group's offset for a queue."""
         if request.offset < 0:
-            raise CallRefusedError(Code.ILLEGAL_OFFSET, "an offset is not negative")
+            raise CallRefusedError(
+                Code.ILLEGAL_OFFSET, (f"invalid offset {request.offset}: expected 0 or more")
+            )
         queue = request.message_queue
         header = UpdateConsumerOffsetHeader(
             consumer_group=request.group.name,
@@ -111,7 +112,7 @@ class Offsets:
         needs=[as_request(RequestCode.QUERY_CONSUMER_OFFSET)],
     )
     async def get(self, call: ServiceCall, request: pb.GetOffsetRequest) -> None:
-        """Returns that offset."""
+        """Respond with a consumer group's committed offset for a queue."""
         queue = request.message_queue
         header = QueryConsumerOffsetHeader(
             consumer_group=request.group.name, topic=queue.topic.name, queue_id=queue.id
@@ -132,7 +133,7 @@ class Offsets:
         needs=[as_request(RequestCode.GET_MAX_OFFSET)],
     )
     async def query(self, call: ServiceCall, request: pb.QueryOffsetRequest) -> None:
-        """Returns the offset of a queue's beginning, end, or of a time."""
+        """Respond with a queue's first offset, end offset, or offset at a timestamp."""
         topic, queue_id = request.message_queue.topic.name, request.message_queue.id
         code: RequestCode
         header: GetMinOffsetHeader | GetMaxOffsetHeader | SearchOffsetHeader
@@ -148,7 +149,9 @@ class Offsets:
                 time_ms = milliseconds(request.timestamp)
                 header = SearchOffsetHeader(topic=topic, queue_id=queue_id, timestamp_ms=time_ms)
             case unknown:
-                text = f"query_offset_policy {unknown} is unknown"
+                text = (
+                    f"unknown query_offset_policy {unknown}: expected BEGINNING, END or TIMESTAMP"
+                )
                 raise CallRefusedError(Code.BAD_REQUEST, text)
         answer = await call.request(code, header)
         offset = int(answer.ext["offset"])

@@ -1,11 +1,12 @@
-"""ReceiveMessage and QueryAssignment: what the consumers of 5.x clients get.
+"""Handlers for ReceiveMessage and QueryAssignment.
 
-They pop. Whatever queue a client names, it gets messages of all of the topic's queues here: clients
-ask for one queue after the other, and a message would wait for its turn. A group's retry topic
-holds what its remoting members have handed back; who pops gets that first.
+5.x consumers pop. A receive returns messages from all of the topic's queues in this broker group,
+regardless of the queue that the client names: clients poll queues round robin, which would delay
+messages. The consumer group's retry topic, which holds messages sent back by its remoting members,
+is popped first.
 
-Source: RocketMQ `ReceiveMessageActivity`, `RouteActivity`. We differ: an election does not end a
-long poll, and a group's messages are popped in order if the group says so, not the client.
+Source: RocketMQ `ReceiveMessageActivity`, `RouteActivity`. Two differences: a long poll survives an
+election, and the consumer group's configuration, not the client, decides whether pops are ordered.
 """
 
 from __future__ import annotations
@@ -44,11 +45,11 @@ from dledger.message import (
 from dledger.remoting.pop_headers import PopMessageHeader
 from dledger.remoting.server import Connection
 
-# For how long a push consumer's messages are out at first: within seconds the broker keeps them for
-# it. If a leader dies before that, whether they arrived is unknown, and they come again then.
+# Initial invisibility of a push consumer's messages. Lease renewal takes over within seconds. If
+# the leader dies before that, arrival is unknown and the messages are redelivered after this time.
 FIRST_INVISIBLE_MS: Final = 30_000
 POLL_MAX_S: Final = 20.0
-# Of a client's time, what is left for the answer's way; clients themselves reckon with as much.
+# Part of the client's deadline reserved for the response. Clients allow the same margin.
 ANSWER_S: Final = 3.0
 _NO_LEADER_PAUSE_S: Final = 0.1
 _FROM_NEWEST: Final = 1
@@ -60,19 +61,11 @@ _LANGUAGES: Final[Mapping[int, str]] = {
 
 
 class Receiving:
-    """Gives messages out."""
+    """Handlers that deliver messages to 5.x consumers."""
 
     def __init__(
         self, context: BrokerContext, pops: PopProcessor, renewal: Renewal, routes: Routes
     ) -> None:
-        """Prepares the family.
-
-        Args:
-            context: The broker's parts.
-            pops: Where pops wait.
-            renewal: Keeps messages for push consumers.
-            routes: Knows the queues of topics.
-        """
         self._context = context
         self._pops = pops
         self._renewal = renewal
@@ -82,7 +75,7 @@ class Receiving:
         "QueryAssignment", pb.QueryAssignmentRequest, pb.QueryAssignmentResponse, needs=[MEMBERSHIP]
     )
     async def assign(self, call: ServiceCall, request: pb.QueryAssignmentRequest) -> None:
-        """Says which queues a push consumer polls: not a division, all members get the same."""
+        """Respond with the queues that a push consumer polls. All members get the same list."""
         queues = await self._routes.queues(call, request.topic, request.endpoints)
         readable = [
             queue
@@ -92,7 +85,7 @@ class Receiving:
         if not readable:
             raise CallRefusedError(Code.FORBIDDEN, f"topic {request.topic.name} is not readable")
         if not self._is_ordered(request.group.name):
-            # One poll for each broker group; in order, as many as may be under way at once.
+            # One poll per broker group is enough. Ordered groups keep one poll per queue.
             readable = list({queue.broker.name: queue for queue in readable}.values())
             for queue in readable:
                 queue.id = ANY_QUEUE
@@ -110,12 +103,12 @@ class Receiving:
         needs=[as_request(RequestCode.POP_MESSAGE)],
     )
     async def receive(self, call: ServiceCall, request: pb.ReceiveMessageRequest) -> None:
-        """Gives messages out, or waits for some.
+        """Pop messages, waiting for them if necessary.
 
-        The answer is a status, then the messages, then the time.
+        The response stream is a status, the messages, and the delivery timestamp.
         """
         header = self._header(request)
-        # Whoever does not say who he is cannot show that he lives.
+        # Leases cannot be renewed for a client without an id.
         is_kept = request.auto_renew and bool(call.client.client_id)
         self._renewal.seen(call.client.client_id, call.call.connection, is_push=is_kept)
         reception = _Reception(call, self._context, self._pops, self._renewal, is_kept=is_kept)
@@ -127,13 +120,13 @@ class Receiving:
                 message_count_max=header.message_count_max,
                 invisible_ms=header.invisible_ms,
             )
-            answer = await reception.pop(retries)
-            if answer is not None and answer.code == ResponseCode.SUCCESS:
-                reception.answer(answer, request.message_queue.topic, retries)
+            popped = await reception.pop(retries)
+            if popped is not None and popped.code == ResponseCode.SUCCESS:
+                reception.respond(popped, request.message_queue.topic, retries)
                 return
         await self._poll(call, request, reception, header)
 
-    # --- inside ---------------------------------------------------------------------------------
+    # --- internals ------------------------------------------------------------------------------
 
     async def _poll(
         self,
@@ -142,34 +135,36 @@ class Receiving:
         reception: _Reception,
         header: PopMessageHeader,
     ) -> None:
-        """Pops until there is something or the time is over, whoever leads meanwhile."""
+        """Pop until messages arrive or the poll times out, across leader changes."""
         loop = asyncio.get_running_loop()
-        asked = request.long_polling_timeout if request.HasField("long_polling_timeout") else None
-        deadline = loop.time() + poll_time_s(asked, call.call.deadline - loop.time())
+        requested = (
+            request.long_polling_timeout if request.HasField("long_polling_timeout") else None
+        )
+        deadline = loop.time() + poll_time_s(requested, call.call.deadline - loop.time())
         while not reception.is_closed:
             header.poll_ms = max(0, int((deadline - loop.time()) * 1000))
             was_here = self._context.raft.is_serving
-            answer = await reception.pop(header)
-            if answer is None:
+            popped = await reception.pop(header)
+            if popped is None:
                 return
-            if answer.code == ResponseCode.SUCCESS:
-                reception.answer(answer, request.message_queue.topic, header)
+            if popped.code == ResponseCode.SUCCESS:
+                reception.respond(popped, request.message_queue.topic, header)
                 return
             is_over = loop.time() >= deadline
-            if answer.code == ResponseCode.POLLING_TIMEOUT:
-                # Another replica holds a pop for a shorter time.
+            if popped.code == ResponseCode.POLLING_TIMEOUT:
+                # A forwarded pop has a shorter timeout, so poll again until the deadline.
                 if is_over or was_here:
                     call.refuse(Code.MESSAGE_NOT_FOUND, "no new message")
                     return
-            elif not _is_interrupted(answer):
-                call.fail(answer.error)
+            elif not _is_interrupted(popped):
+                call.fail(popped.error)
                 return
             elif is_over:
-                call.refuse(Code.MESSAGE_NOT_FOUND, answer.remark)
+                call.refuse(Code.MESSAGE_NOT_FOUND, popped.remark)
                 return
             else:
-                # What an interrupted pop has taken comes again when its time is over; in order, the
-                # same attempt gets it at once.
+                # Messages taken by an interrupted pop are redelivered when their invisibility
+                # expires. An ordered pop with the same attempt id gets them immediately.
                 await asyncio.sleep(_NO_LEADER_PAUSE_S)
 
     def _header(self, request: pb.ReceiveMessageRequest) -> PopMessageHeader:
@@ -177,7 +172,10 @@ class Receiving:
         if not request.auto_renew:
             invisible_ms = milliseconds(request.invisible_duration)
             if not 0 < invisible_ms <= INVISIBLE_MAX_MS:
-                text = f"invisible_duration must lie in 1..{INVISIBLE_MAX_MS} ms"
+                text = (
+                    f"invalid invisible_duration {invisible_ms} ms: expected 1 to "
+                    f"{INVISIBLE_MAX_MS} ms"
+                )
                 raise CallRefusedError(Code.ILLEGAL_INVISIBLE_TIME, text)
         group = request.group.name
         is_ordered = self._is_ordered(group)
@@ -201,7 +199,7 @@ class Receiving:
         return group is not None and group.consume_message_orderly
 
     def _may_have_retries(self, group: str) -> bool:
-        """Returns whether a pop of the group's retry topic may find a message."""
+        """Return whether a pop of the consumer group's retry topic may find a message."""
         store, raft = self._context.store, self._context.raft
         topic = store.topic(names.retry_topic(group))
         if topic is None:
@@ -224,7 +222,7 @@ class Receiving:
 
 
 class _Reception:
-    """One ReceiveMessage until its client has the answer, or has given up."""
+    """The state of one ReceiveMessage call until it completes or the client cancels it."""
 
     def __init__(
         self,
@@ -247,31 +245,31 @@ class _Reception:
         call.call.on_closed = self._closed
 
     async def pop(self, header: PopMessageHeader) -> Answer | None:
-        """Pops; None if the client has given up."""
+        """Pop once. Return None if the client has cancelled the call."""
         if self.is_closed:
             return None
         answered = self._answered = asyncio.get_running_loop().create_future()
 
-        def done(answer: Answer) -> None:
+        def done(popped: Answer) -> None:
             if not answered.done():
-                answered.set_result(answer)
-            elif answer.code == ResponseCode.SUCCESS:
-                self._renewal.not_given(_runs_of(answer, header))
+                answered.set_result(popped)
+            elif popped.code == ResponseCode.SUCCESS:
+                self._renewal.not_given(_runs_of(popped, header))
 
         self._request = self._call.ask(RequestCode.POP_MESSAGE, header, done=done)
         result: Answer | None = await answered
         return result
 
-    def answer(self, answer: Answer, topic: pb.Resource, header: PopMessageHeader) -> None:
-        """Sends what was popped."""
-        runs = _runs_of(answer, header)
+    def respond(self, popped: Answer, topic: pb.Resource, header: PopMessageHeader) -> None:
+        """Send the popped messages to the client."""
+        runs = _runs_of(popped, header)
         if self.is_closed:
             self._renewal.not_given(runs)
             return
         call = self._call
         self._given = runs
         call.write(pb.ReceiveMessageResponse(status=pb.Status(code=Code.OK)))
-        for response in _messages_of(answer, topic, self._context.config.broker_name):
+        for response in _messages_of(popped, topic, self._context.config.broker_name):
             call.write(response)
         last = pb.ReceiveMessageResponse()
         set_time(last.delivery_timestamp, self._context.clock.wall_ms())
@@ -282,7 +280,7 @@ class _Reception:
 
     def _closed(self) -> None:
         self.is_closed = True
-        if self._given:  # and the client has not got all of it
+        if self._given:  # the call closed before the whole response was sent
             self._renewal.not_given(self._given, self._call.client.client_id)
             self._given = []
         if self._answered is not None and not self._answered.done():
@@ -292,39 +290,39 @@ class _Reception:
 
 
 def filter_language(expression: pb.FilterExpression) -> str:
-    """Returns the language of a filter as remoting clients name it.
+    """Return the remoting name of a filter's expression type.
 
     Raises:
-        CallRefusedError: It is unknown.
+        CallRejectedError: The type is unknown.
     """
     language = _LANGUAGES.get(expression.type)
     if language is None:
-        text = f"filters of type {expression.type} are unknown"
+        text = f"unknown filter type {expression.type}: expected TAG or SQL"
         raise CallRefusedError(Code.ILLEGAL_FILTER_EXPRESSION, text)
     return language
 
 
-def poll_time_s(asked: pb.Duration | None, remaining_s: float) -> float:
-    """Returns for how long a client may wait for messages, so that it still gets an answer.
+def poll_time_s(requested: pb.Duration | None, remaining_s: float) -> float:
+    """Return the longest poll time that lets the response arrive before the deadline.
 
     Args:
-        asked: What it asks for, if it does.
-        remaining_s: When it gives up.
+        requested: The poll time that the client requested, if any.
+        remaining_s: Time until the call's deadline.
     """
-    asked_s = math.inf if asked is None else milliseconds(asked) / 1000
-    return max(0.0, min(asked_s, POLL_MAX_S, remaining_s - min(ANSWER_S, remaining_s / 2)))
+    requested_s = math.inf if requested is None else milliseconds(requested) / 1000
+    return max(0.0, min(requested_s, POLL_MAX_S, remaining_s - min(ANSWER_S, remaining_s / 2)))
 
 
-def _is_interrupted(answer: Answer) -> bool:
-    """Whether a pop failed because the group was between two leaders."""
-    is_unknown = answer.ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN
-    return answer.code == ResponseCode.SERVICE_NOT_AVAILABLE or is_unknown
+def _is_interrupted(popped: Answer) -> bool:
+    """Return whether a pop failed because of a leader change."""
+    is_unknown = popped.ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN
+    return popped.code == ResponseCode.SERVICE_NOT_AVAILABLE or is_unknown
 
 
-def _runs_of(answer: Answer, header: PopMessageHeader) -> list[HeldRun]:
-    """Returns what was given out by an answer."""
-    pop_ms = int(answer.ext["popTime"])
-    starts = decode_start_offsets(answer.ext["startOffsetInfo"])
+def _runs_of(popped: Answer, header: PopMessageHeader) -> list[HeldRun]:
+    """Return the runs of messages that a pop response delivered."""
+    pop_ms = int(popped.ext["popTime"])
+    starts = decode_start_offsets(popped.ext["startOffsetInfo"])
     return [
         HeldRun(header.consumer_group, header.topic, queue_id, RunKey(start, pop_ms))
         for (_, queue_id), start in starts.items()
@@ -332,14 +330,14 @@ def _runs_of(answer: Answer, header: PopMessageHeader) -> list[HeldRun]:
 
 
 def _messages_of(
-    answer: Answer, topic: pb.Resource, broker_name: str
+    popped: Answer, topic: pb.Resource, broker_name: str
 ) -> Iterator[pb.ReceiveMessageResponse]:
-    """Yields the messages of an answer, each with its handle."""
-    fields = answer.ext
+    """Yield the messages of a pop response, each with its receipt handle."""
+    fields = popped.ext
     pop_ms, invisible_ms = int(fields["popTime"]), int(fields["invisibleTime"])
     revive_queue = int(fields["reviveQid"])
     starts = decode_start_offsets(fields["startOffsetInfo"])
-    for piece in answer.pieces:
+    for piece in popped.pieces:
         for message in iter_stored(piece, decompress=False):
             mark = retry_mark(message.topic)
             place = message.queue_id, message.queue_offset

@@ -1,9 +1,8 @@
-"""Tells tools such as grpcurl what is served here: `grpc.reflection.v1`, and its older name.
+"""Server reflection for tools such as grpcurl: `grpc.reflection.v1` and `v1alpha`.
 
-What services and their messages look like to tools, made from the classes that serve them. Pure.
-
-Those classes have a package of our own, so that they can be loaded beside an official client's.
-Here they get the names that clients know them by.
+Service descriptors are built from the generated message classes. Those classes use a dledger
+protobuf package, so that they can be loaded alongside an official client's. The descriptors rename
+them to the package that clients know.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ from dledger.grpc.reflection_pb2 import (
 
 
 class Method(NamedTuple):
-    """A method of a service.
+    """The signature of a gRPC method.
 
     Attributes:
-        name: Without the service's.
-        request, response: Classes of what is sent both ways.
-        asks_often, answers_often: Whether there may be several of them in one call.
+        name: The method name without the service name.
+        request, response: The message classes.
+        client_streaming, server_streaming: Whether a call may have several requests or responses.
     """
 
     name: str
@@ -44,11 +43,11 @@ class Method(NamedTuple):
 
 
 def describe(service: str, methods: Iterable[Method]) -> FileDescriptorProto:
-    """Returns a file that defines a service and all that it needs.
+    """Return a file descriptor that defines a service and its messages.
 
     Args:
-        service: Its full name.
-        methods: At least one; all their messages are of one file.
+        service: The fully qualified service name.
+        methods: At least one method. All messages must come from one proto file.
     """
     methods = list(methods)
     package, _, name = service.rpartition(".")
@@ -78,7 +77,7 @@ def describe(service: str, methods: Iterable[Method]) -> FileDescriptorProto:
 
 
 def symbols_of(file: FileDescriptorProto) -> Iterator[str]:
-    """Yields the full names of all that a file defines and somebody may look for."""
+    """Yield the fully qualified symbols that a file descriptor defines."""
     for service in file.service:
         name = f"{file.package}.{service.name}"
         yield name
@@ -109,16 +108,16 @@ _INFO: Final = "ServerReflectionInfo"
 
 
 class ReflectionService:
-    """Answers from the services' descriptions."""
+    """Handler for ServerReflectionInfo."""
 
     def __init__(
         self, files: Iterable[FileDescriptorProto], admit: Callable[[Call], object]
     ) -> None:
-        """Takes what is served beside this.
+        """Create the service.
 
         Args:
-            files: A service each.
-            admit: Raises a `DLedgerError` if the sender of a call may not call anything here.
+            files: One file descriptor for each other service.
+            admit: Authenticates a call; raises `DLedgerError` on failure.
         """
         info = Method(_INFO, ServerReflectionRequest, ServerReflectionResponse, True, True)
         described = [*files, *(describe(name, [info]) for name in NAMES)]
@@ -133,33 +132,33 @@ class ReflectionService:
         }
 
     def answer(self, request: ServerReflectionRequest) -> ServerReflectionResponse:
-        """Returns the answer to one question."""
-        answer = ServerReflectionResponse(valid_host=request.host, original_request=request)
+        """Return the response to one reflection request."""
+        response = ServerReflectionResponse(valid_host=request.host, original_request=request)
         match request.WhichOneof("message_request"):
             case "list_services":
                 services = [ServiceResponse(name=name) for name in sorted(self._services)]
-                answer.list_services_response.CopyFrom(ListServiceResponse(service=services))
-                return answer
+                response.list_services_response.CopyFrom(ListServiceResponse(service=services))
+                return response
             case "file_by_filename":
                 wanted, found = request.file_by_filename, self._by_name
             case "file_containing_symbol":
                 wanted, found = request.file_containing_symbol, self._by_symbol
-            case "all_extension_numbers_of_type":  # nothing here has extensions
+            case "all_extension_numbers_of_type":  # no message has extensions
                 wanted, found = request.all_extension_numbers_of_type, self._by_symbol
                 if wanted in found:
                     none = ExtensionNumberResponse(base_type_name=wanted)
-                    answer.all_extension_numbers_response.CopyFrom(none)
-                    return answer
+                    response.all_extension_numbers_response.CopyFrom(none)
+                    return response
             case _:
                 wanted, found = request.file_containing_extension.containing_type, {}
         if wanted in found:
             file = FileDescriptorResponse(file_descriptor_proto=[found[wanted]])
-            answer.file_descriptor_response.CopyFrom(file)
+            response.file_descriptor_response.CopyFrom(file)
         else:
-            text = f"there is no {wanted[:200]}"
+            text = f"unknown file or symbol {wanted[:200]}"
             error = ErrorResponse(error_code=GrpcStatus.NOT_FOUND, error_message=text)
-            answer.error_response.CopyFrom(error)
-        return answer
+            response.error_response.CopyFrom(error)
+        return response
 
     def _open(self, call: Call) -> Stream:
         try:
@@ -170,7 +169,7 @@ class ReflectionService:
 
 
 class _Questions:
-    """One tool's questions."""
+    """The request stream of one reflection call."""
 
     def __init__(
         self, call: Call, answer: Callable[[ServerReflectionRequest], ServerReflectionResponse]
@@ -179,15 +178,15 @@ class _Questions:
         self._answer = answer
 
     def on_message(self, message: bytes) -> None:
-        """Answers a question."""
+        """Respond to one request."""
         try:
             request = ServerReflectionRequest.FromString(message)
         except DecodeError as error:
             raise GrpcError(
-                GrpcStatus.INVALID_ARGUMENT, f"a malformed question: {error}"
+                GrpcStatus.INVALID_ARGUMENT, f"the request is malformed: {error}"
             ) from error
         self._call.write(self._answer(request).SerializeToString())
 
     def on_half_closed(self) -> None:
-        """Ends the call: the tool knows enough."""
+        """End the call after the client's last request."""
         self._call.end()

@@ -1,8 +1,7 @@
-"""What a 5.x client asks for, as the requests that the broker's handlers take from every client.
+"""In-process remoting requests and responses for gRPC calls.
 
-A handler, or the leader to which a follower has forwarded the request, answers it through the
-connection it came from. For these clients that is a `GrpcClient`, which hands the answer to whoever
-made the request of the call.
+A handler, or the forwarder on a follower, responds through the request's connection. For a 5.x
+client that connection is a `GrpcClient`, which passes the response to the request's callback.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Answer(NamedTuple):
-    """What a request was answered.
+    """The response to an in-process remoting request.
 
     Attributes:
         code: A `ResponseCode`.
-        ext: The fields by their names on the wire; numbers may be numbers or texts.
-        remark: Text for people, where the code is not success.
-        body: One buffer, or several that follow one another.
+        ext: Header fields by wire name. Numbers may be ints or strings.
+        remark: The error text, if the code is not SUCCESS.
+        body: One buffer or a sequence of buffers.
     """
 
     code: int
@@ -39,7 +38,7 @@ class Answer(NamedTuple):
 
     @property
     def error(self) -> BrokerResponseError:
-        """The error that a code other than success stands for."""
+        """The exception for a code other than SUCCESS."""
         definite = self.ext.get(EXT_OUTCOME) == OUTCOME_REFUSED
         return BrokerResponseError(self.code, self.remark, definite=definite)
 
@@ -54,11 +53,11 @@ Done = Callable[[Answer], None]
 
 
 class Request(Command):
-    """A request whose fields have never been text; a replica that forwards it makes text of them.
+    """A request with a typed header, which is serialized only if the request is forwarded.
 
     Attributes:
         fields: The typed header.
-        done: Gets the answer, once.
+        done: Called once with the response.
     """
 
     fields: Any = None
@@ -66,30 +65,26 @@ class Request(Command):
 
     @property
     def ext(self) -> dict[str, str]:
-        """The fields as texts."""
+        """The header fields as strings."""
         ext = self.ext_cache
         if ext is None:
             ext = self.ext_cache = to_ext(self.fields)
         return ext
 
     def header(self, type_: type[T]) -> T:
-        """Returns the typed header, for its handler to change as it likes."""
+        """Return a copy of the typed header, which the handler may modify."""
         fields = self.fields
         return copy(fields) if isinstance(fields, type_) else super().header(type_)
 
     def answer(self, code: int, ext: Ext, remark: str | None, body: Body) -> None:
-        """Hands the answer on."""
+        """Pass the response to the callback."""
         fields = to_ext(ext) if isinstance(ext, msgspec.Struct) else ext or {}
         self.done(Answer(int(code), fields, remark or "", body))
 
 
 def new_request(code: RequestCode, fields: msgspec.Struct, body: bytes, done: Done) -> Request:
-    """Returns a request as our own client would make it: that gets the exact answers.
+    """Build a request marked as from a dledger client, so it gets exact response codes.
 
-    Args:
-        code: What is asked for.
-        fields: The header that its handler reads.
-        body: The body.
-        done: Gets the answer, once, and perhaps at once.
+    `done` is called once with the response, possibly synchronously during dispatch.
     """
     return Request(code=int(code), opaque=0, language=LANGUAGE, body=body, fields=fields, done=done)

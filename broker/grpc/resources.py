@@ -1,6 +1,6 @@
-"""Names of topics and groups in calls. Pure.
+"""Validation of topic and consumer group names in gRPC calls. No I/O.
 
-A resource has a namespace beside its name; names count alone, as in RocketMQ's own proxy.
+A resource's namespace is ignored, as in RocketMQ's proxy.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from dledger.message import validate_group, validate_topic
 
 
 def topic_name(topic: pb.Resource) -> str:
-    """Returns the name of a topic that clients may use.
+    """Return the validated name of a topic.
 
     Raises:
-        CallRefusedError: It is none, or the broker's own.
+        CallRejectedError: The name is invalid or reserved for the broker.
     """
     name = topic.name
     try:
@@ -25,15 +25,15 @@ def topic_name(topic: pb.Resource) -> str:
     except InvalidParameterError as error:
         raise CallRefusedError(Code.ILLEGAL_TOPIC, str(error)) from error
     if name in FORBIDDEN_SEND_TOPICS:
-        raise CallRefusedError(Code.ILLEGAL_TOPIC, f"topic {name} is the broker's own")
+        raise CallRefusedError(Code.ILLEGAL_TOPIC, f"topic {name} is reserved for the broker")
     return name
 
 
 def group_name(group: pb.Resource) -> str:
-    """Returns the name of a consumer group.
+    """Return the validated name of a consumer group.
 
     Raises:
-        CallRefusedError: It is none.
+        CallRejectedError: The name is invalid.
     """
     try:
         validate_group(group.name)

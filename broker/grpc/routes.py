@@ -1,13 +1,11 @@
-"""QueryRoute: where a topic's queues are, and what they take.
+"""Handler for QueryRoute, and selection of the endpoints given to 5.x clients.
 
-Which addresses a 5.x client is sent to. Pure.
+Every replica of a broker group accepts every call, so a client gets all their addresses, leader
+first, and fails over by itself. Clients reconnect when the list changes, so its order depends only
+on which replica leads.
 
-All replicas of a group take all calls, so a client gets them all, the leader first: when one dies
-it goes on with the next by itself. What is equal must look equal, or clients begin anew: the order
-depends on nothing but who leads.
-
-Not every client can use several addresses, and nobody who reads a list may find names in it. They
-are sent back the way they came, which is one that they can go, and which may lead over a balancer.
+Some clients cannot use several addresses, and no client accepts host names in a list. Such clients
+get back their own access point, which is known to be reachable and may be a load balancer.
 """
 
 from __future__ import annotations
@@ -40,22 +38,22 @@ from dledger.net.addresses import split_address
 from dledger.remoting.bodies import decode_topic_config
 from dledger.remoting.headers import GetTopicConfigHeader
 
-# As they call themselves in their calls: C++, Go, Java, Python and Rust.
+# Clients that support several addresses, by the language name in their calls.
 _READ_SEVERAL: Final = frozenset({"CPP", "GO", "JAVA", "PYTHON", "RUST"})
-# In TLS this one looks for the whole list, as if it were one name, in the certificate.
+# With TLS, this client matches the whole address list against the certificate as one name.
 _CHECK_ONE: Final = "PYTHON"
 
 Place = tuple[str, int]
 
 
 class Visitor(NamedTuple):
-    """Who asks for a way.
+    """The client that requests a route.
 
     Attributes:
-        language: As the client calls its own.
-        host: Where it calls from.
-        access_point: Whom its user has told it to ask.
-        is_private: Whether it speaks TLS.
+        language: The language name that the client sent.
+        host: The client's address.
+        access_point: The endpoints that the client was configured with.
+        is_private: Whether the connection uses TLS.
     """
 
     language: str
@@ -67,12 +65,12 @@ class Visitor(NamedTuple):
 def endpoints(
     addresses: Mapping[int, str], visitor: Visitor, *, is_own_group: bool
 ) -> pb.Endpoints | None:
-    """Returns the way to a broker group, None if it has none.
+    """Return the endpoints of a broker group for a client, or None if there are none.
 
     Args:
-        addresses: Of the replicas' listeners, by broker id: 0 leads.
-        visitor: Who asks.
-        is_own_group: Whether it is the group of the replica that is asked.
+        addresses: The replicas' gRPC addresses by broker id; 0 is the leader.
+        visitor: The requesting client.
+        is_own_group: Whether this replica belongs to the broker group.
     """
     found = [split_address(addresses[broker_id]) for broker_id in sorted(addresses)]
     places = [place for place in found if place is not None]
@@ -94,12 +92,12 @@ def _can_use(places: Sequence[Place], visitor: Visitor) -> bool:
     schemes = {scheme_of(host) for host, _ in places}
     if len(schemes) > 1 or AddressScheme.DOMAIN_NAME in schemes:
         return False
-    # Whoever calls from elsewhere finds itself at such an address.
+    # A loopback address would lead a remote client to its own machine.
     return _is_loopback(visitor.host) or not any(_is_loopback(host) for host, _ in places)
 
 
 def scheme_of(host: str) -> AddressScheme:
-    """Returns what a host is."""
+    """Return the address scheme of a host: IPv4, IPv6 or domain name."""
     try:
         version = ip_address(host).version
     except ValueError:
@@ -109,7 +107,7 @@ def scheme_of(host: str) -> AddressScheme:
 
 def _endpoints(places: Sequence[Place]) -> pb.Endpoints:
     scheme = scheme_of(places[0][0])
-    # Clients put a colon between host and port, whatever the host is.
+    # Clients join host and port with a colon, so an IPv6 host needs brackets.
     form = "[{}]" if scheme == AddressScheme.IPV6 else "{}"
     return pb.Endpoints(
         scheme=scheme,
@@ -124,14 +122,14 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-# Clients do not start without queues in the answer, so an election is worth waiting for.
+# Clients fail to start if the route has no queues, so wait this long for an election.
 ELECTION_S: Final = 2.0
 _LOOK_S: Final = 0.05
 _READ, _WRITE = int(Permission.READ), int(Permission.WRITE)
 
 
 class Routes:
-    """Tells clients where to go."""
+    """Handler for QueryRoute."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog, groups: Groups) -> None:
         self._context = context
@@ -140,25 +138,25 @@ class Routes:
 
     @rpc("QueryRoute", pb.QueryRouteRequest, pb.QueryRouteResponse, needs=[TOPIC_IN_USE])
     async def query(self, call: ServiceCall, request: pb.QueryRouteRequest) -> None:
-        """Answers with the queues that can be used now."""
+        """Respond with the topic's available queues."""
         queues = await self.queues(call, request.topic, request.endpoints)
         call.reply(pb.QueryRouteResponse(status=OK, message_queues=queues))
 
     async def queues(
         self, call: ServiceCall, topic: pb.Resource, access_point: pb.Endpoints
     ) -> list[pb.MessageQueue]:
-        """Returns the queues of a topic that can be used now, at least one, in a stable order.
+        """Return a topic's available queues, at least one, in a stable order.
 
         Args:
-            call: Who asks.
-            topic: As the client calls it.
-            access_point: Whom the client's user has told it to ask.
+            call: The current call.
+            topic: The topic as the client names it.
+            access_point: The endpoints that the client was configured with.
 
         Raises:
-            CallRefusedError: It is no name of a topic.
-            TopicNotFoundError: There is no such topic, and a send would not create it.
-            PermissionDeniedError: Nobody may use it.
-            NotLeaderError: Its only broker group has no leader, for longer than an election takes.
+            CallRejectedError: The topic name is invalid.
+            TopicNotFoundError: The topic does not exist, and a send would not create it.
+            PermissionDeniedError: The topic is neither readable nor writable.
+            NotLeaderError: The topic's only broker group elected no leader within `ELECTION_S`.
         """
         name = topic_name(topic)
         settings = await self._settings(call, name)
@@ -174,20 +172,22 @@ class Routes:
         client = call.client
         visitor = Visitor(client.language, client.peer_host, access_point, client.is_private)
         queues: list[pb.MessageQueue] = []
-        for holder in sorted(holders):
-            way = endpoints(holder.addresses, visitor, is_own_group=holder.broker_name == own_name)
-            if way is not None:
-                queues.extend(_queues_of(holder, topic, way))
+        for location in sorted(holders):
+            broker_endpoints = endpoints(
+                location.addresses, visitor, is_own_group=location.broker_name == own_name
+            )
+            if broker_endpoints is not None:
+                queues.extend(_queues_of(location, topic, broker_endpoints))
         if not queues:
             raise PermissionDeniedError(f"topic {name} can be neither written nor read")
         return queues
 
     async def _settings(self, call: ServiceCall, name: str) -> TopicConfig | None:
-        """Returns this group's settings of a topic, None if it is not here."""
+        """Return a topic's configuration in this broker group, or None if it has none."""
         topic = self._context.store.topic(name)
         if topic is not None or self._context.raft.is_serving:
             return topic
-        try:  # the leader may know one that is younger than what this replica has heard
+        try:  # the leader may have a new topic that this follower has not applied yet
             header = GetTopicConfigHeader(topic=name)
             answer = await call.request(RequestCode.GET_TOPIC_CONFIG, header)
         except BrokerResponseError as error:
@@ -197,7 +197,7 @@ class Routes:
         return decode_topic_config(b"".join(answer.pieces))
 
     def _future(self, name: str) -> TopicConfig:
-        """Returns how a topic will be that the first send creates."""
+        """Return the configuration that a topic would get if a send created it."""
         config = self._context.config
         template = self._catalog.template(AUTO_CREATE_TOPIC)
         if template is None or names.is_system_topic(
@@ -213,7 +213,7 @@ class Routes:
         )
 
     async def _has_leader(self) -> bool:
-        """Whether this group has a leader, now or soon."""
+        """Return whether this broker group has a leader, waiting up to `ELECTION_S`."""
         raft = self._context.raft
         for _ in range(int(ELECTION_S / _LOOK_S)):
             if raft.leader_id is not None:
@@ -222,11 +222,13 @@ class Routes:
         return raft.leader_id is not None
 
 
-def _queues_of(holder: Holder, topic: pb.Resource, way: pb.Endpoints) -> Iterator[pb.MessageQueue]:
-    settings = holder.topic
+def _queues_of(
+    location: Holder, topic: pb.Resource, broker_endpoints: pb.Endpoints
+) -> Iterator[pb.MessageQueue]:
+    settings = location.topic
     readable = settings.read_queue_count if settings.permission & _READ else 0
     writable = settings.write_queue_count if settings.permission & _WRITE else 0
-    # Some clients do not look at the permission, so there are no queues without any.
+    # Some clients ignore the permission, so omit queues that are neither readable nor writable.
     for queue_id in range(max(readable, writable)):
         if queue_id >= writable:
             permission = QueuePermission.READ
@@ -238,6 +240,6 @@ def _queues_of(holder: Holder, topic: pb.Resource, way: pb.Endpoints) -> Iterato
             topic=topic,
             id=queue_id,
             permission=permission,
-            broker=pb.Broker(name=holder.broker_name, id=0, endpoints=way),
+            broker=pb.Broker(name=location.broker_name, id=0, endpoints=broker_endpoints),
             accept_message_types=accepted_types(settings),
         )

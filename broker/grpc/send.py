@@ -1,8 +1,7 @@
-"""Messages before anybody gets them: SendMessage, EndTransaction and RecallMessage.
+"""Handlers for SendMessage, EndTransaction and RecallMessage.
 
-The answer to a send of one ordinary message: all but two fields of it are always the same. Pure.
-
-The bytes are those that the generated classes make, at a fifth of the cost; tests compare them.
+The response to a single ordinary send has only two variable fields and is encoded by hand. That
+yields the same bytes as the generated classes at a fifth of the cost; tests compare the two.
 """
 
 from __future__ import annotations
@@ -40,18 +39,18 @@ from dledger.model import TopicConfig
 from dledger.remoting.headers import EndTransactionHeader, RecallMessageHeader
 from dledger.remoting.server import Connection
 
-# Keys of fields: number and kind.
+# Protobuf field tags: field number and wire type.
 _STATUS, _MESSAGE_ID, _OFFSET, _ENTRIES = b"\x0a", b"\x12", b"\x20", b"\x12"
 _OK: Final = pb.Status(code=Code.OK, message="OK").SerializeToString()
 _DONE: Final = _STATUS + bytes((len(_OK),)) + _OK
 
 
 def stored_answer(unique_key: str, queue_offset: int) -> bytes:
-    """Returns a `SendMessageResponse` with one entry.
+    """Encode a successful `SendMessageResponse` with one entry.
 
     Args:
-        unique_key: The message's id, as its client gave it.
-        queue_offset: Its place in its queue.
+        unique_key: The message id that the client assigned.
+        queue_offset: The message's offset in its queue.
     """
     key = unique_key.encode()
     entry = _DONE + _MESSAGE_ID + _varint(len(key)) + key
@@ -61,7 +60,7 @@ def stored_answer(unique_key: str, queue_offset: int) -> bytes:
 
 
 def _varint(value: int) -> bytes:
-    """Returns a number as protobuf writes it: seven bits a byte, the lowest first."""
+    """Encode a protobuf varint: seven bits per byte, least significant first."""
     if value < 0x80:
         return bytes((value,))
     pieces = bytearray()
@@ -73,7 +72,7 @@ def _varint(value: int) -> bytes:
 
 
 _ENDS: Mapping[int, int] = {
-    TransactionResolution.UNSPECIFIED: 0,  # not known yet
+    TransactionResolution.UNSPECIFIED: 0,  # the producer has not decided yet
     TransactionResolution.COMMIT: int(MessageFlag.TRANSACTION_COMMIT),
     TransactionResolution.ROLLBACK: int(MessageFlag.TRANSACTION_ROLLBACK),
 }
@@ -82,7 +81,7 @@ _ORDINARY = (MessageType.NORMAL, MessageType.FIFO)
 
 
 class _Outcome:
-    """What becomes of the only message of a call."""
+    """Receiver of the result of a call's only message."""
 
     __slots__ = ("_call",)
 
@@ -90,39 +89,39 @@ class _Outcome:
         self._call = call
 
     def stored(self, unique_key: str, queue_offset: int) -> None:
-        """Answers that it is stored: as nearly all messages are."""
+        """Respond with success, using the hand-written encoder."""
         self._call.call.reply(stored_answer(unique_key, queue_offset))
 
     def settled(self, entry: pb.SendResultEntry) -> None:
-        """Answers with all that there is to say."""
+        """Respond with an arbitrary result entry."""
         self._call.reply(pb.SendMessageResponse(status=entry.status, entries=(entry,)))
 
 
 class _Outcomes:
-    """What becomes of several messages of a call, which is answered with the last."""
+    """Collector of the results of a call with several messages."""
 
     def __init__(self, call: ServiceCall, count: int) -> None:
         self._call = call
         self._entries: list[pb.SendResultEntry | None] = [None] * count
 
     def of(self, number: int) -> _OneOfThem:
-        """Returns what takes the outcome of one."""
+        """Return the receiver for the result of message `number`."""
         return _OneOfThem(self._call, self, number)
 
     def settled(self, number: int, entry: pb.SendResultEntry) -> None:
-        """Takes the outcome of one."""
+        """Record the result of one message, and respond once all results are in."""
         self._entries[number] = entry
         found = [entry for entry in self._entries if entry is not None]
         if len(found) == len(self._entries):
             status = found[0].status
             if len({entry.status.code for entry in found}) > 1:
-                text = "the messages have met different fates"
+                text = "the messages have different results; see the status of each entry"
                 status = pb.Status(code=Code.MULTIPLE_RESULTS, message=text)
             self._call.reply(pb.SendMessageResponse(status=status, entries=found))
 
 
 class _OneOfThem(_Outcome):
-    """What becomes of one message of several."""
+    """Receiver of the result of one message in a call with several."""
 
     __slots__ = ("_all", "_number")
 
@@ -132,24 +131,24 @@ class _OneOfThem(_Outcome):
         self._number = number
 
     def stored(self, unique_key: str, queue_offset: int) -> None:
-        """Notes that it is stored."""
+        """Record that the message was stored."""
         self.settled(pb.SendResultEntry(status=OK, message_id=unique_key, offset=queue_offset))
 
     def settled(self, entry: pb.SendResultEntry) -> None:
-        """Notes what there is to say."""
+        """Record an arbitrary result entry."""
         self._all.settled(self._number, entry)
 
 
 class Sending:
-    """Takes messages in, and takes them back."""
+    """Handlers for the calls of 5.x producers."""
 
     def __init__(self, context: BrokerContext, lone: LoneSends, groups: Groups) -> None:
-        """Takes its parts.
+        """Create the handlers.
 
         Args:
-            context: The broker's.
-            lone: Takes ordinary messages in while this replica leads.
-            groups: The cluster's other broker groups.
+            context: The broker context.
+            lone: The fast path for ordinary messages, used on the leader.
+            groups: Locates the cluster's other broker groups.
         """
         self._context = context
         self._lone = lone
@@ -162,18 +161,18 @@ class Sending:
         needs=[as_request(RequestCode.SEND_MESSAGE_V2)],
     )
     def send(self, call: ServiceCall, request: pb.SendMessageRequest) -> None:
-        """Answers when all messages of the call are committed, or refused.
+        """Store messages and respond when each is committed or rejected.
 
-        They are sent one by one: some may be refused while others are stored.
+        The call is not atomic: some messages may be rejected while others are stored.
         """
         messages = request.messages
         if len(messages) == 1:
             self._send(call, messages[0], _Outcome(call))
             return
         if not messages:
-            raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the call holds no message")
+            raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the request contains no messages")
         if len({message.topic.name for message in messages}) > 1:
-            text = "the messages of one call must be for one topic"
+            text = "all messages of one request must have the same topic"
             raise CallRefusedError(Code.MESSAGE_CORRUPTED, text)
         outcomes = _Outcomes(call, len(messages))
         for number, message in enumerate(messages):
@@ -210,14 +209,14 @@ class Sending:
     def _take(
         self, call: ServiceCall, checked: Checked, topic: TopicConfig, outcome: _Outcome
     ) -> None:
-        """Stores an ordinary message, here on the leader."""
+        """Store an ordinary message through the fast path. Leader only."""
         unique_key = checked.message.unique_key
 
         def stored(first: int, _offsets: list[int], error: DLedgerError | None) -> None:
             if error is None:
                 outcome.stored(unique_key, first)
             elif isinstance(error, (NotLeaderError, LeadershipLostError)):
-                # Whoever leads now: he knows by the id whether it is stored.
+                # Retry at the new leader, which deduplicates by message id.
                 unknown = None if error.definite else error
                 self._ask(call, checked, topic.name, outcome, unknown)
             else:
@@ -234,9 +233,10 @@ class Sending:
         outcome: _Outcome,
         unknown: DLedgerError | None = None,
     ) -> None:
-        """Has a message stored by who stores those of all clients, here or at the leader.
+        """Store a message through a SEND_MESSAGE_V2 request, which a follower forwards.
 
-        If it may be stored already, `unknown` is what is said unless that succeeds.
+        `unknown` is the error of an earlier attempt with an unknown outcome. If this attempt fails
+        too, that error is reported.
         """
 
         def done(answer: Answer) -> None:
@@ -265,10 +265,12 @@ class Sending:
         needs=[as_request(RequestCode.END_TRANSACTION)],
     )
     async def end_transaction(self, call: ServiceCall, request: pb.EndTransactionRequest) -> None:
-        """Commits or rolls back; a producer that does not know yet leaves all as it is."""
+        """Commit or roll back a transaction. An UNSPECIFIED resolution changes nothing."""
         commit_or_rollback = _ENDS.get(request.resolution)
         if commit_or_rollback is None:
-            text = f"transaction resolution {request.resolution} is unknown"
+            text = (
+                f"unknown transaction resolution {request.resolution}: expected COMMIT or ROLLBACK"
+            )
             raise CallRefusedError(Code.BAD_REQUEST, text)
         if commit_or_rollback:
             place = decode_transaction_id(request.transaction_id)
@@ -298,7 +300,7 @@ class Sending:
         needs=[as_request(RequestCode.RECALL_MESSAGE)],
     )
     async def recall(self, call: ServiceCall, request: pb.RecallMessageRequest) -> None:
-        """Takes a delayed message back, whichever broker group it waits in."""
+        """Recall a delayed message from the broker group that stores it."""
         handle = decode_handle(request.recall_handle)
         header = RecallMessageHeader(
             topic=topic_name(request.topic), recall_handle=request.recall_handle

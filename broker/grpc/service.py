@@ -1,7 +1,7 @@
-"""Answers the calls of 5.x clients: finds the handler, decodes the request, says what went wrong.
+"""Dispatch of gRPC calls: handler lookup, request decoding and error reporting.
 
-Errors travel in the answer, as its `status`: to these clients an error of gRPC itself means that
-the way to the server is broken.
+Errors are returned in the response's `status` field, because 5.x clients treat a gRPC-level error
+as a broken connection.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ logger = logging.getLogger(__name__)
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 Handle = Callable[[Connection, Command], None]
-# A message's class, called with values of its fields: `status` is one of them in every answer.
+# A response message class. Every response has a `status` field.
 Response = Callable[..., Message]
 
 TELEMETRY = "Telemetry"
 SEND_MESSAGE = "SendMessage"
-# What can be asked again when a leader has gone without an answer: done twice it is the same as
-# done once, or the second time is refused. Messages are known by their ids.
+# Requests that are safe to retry after an unknown outcome: the retry is idempotent or is rejected.
+# Sends are deduplicated by message id.
 _ASKED_AGAIN: Final = frozenset(
     {
         RequestCode.SEND_MESSAGE_V2,
@@ -62,13 +62,13 @@ _MARK = "_rpc"
 def rpc(
     name: str, request: type[Message], response: Response, *, needs: Sequence[CallTouch]
 ) -> Callable[[Method], Method]:
-    """Marks the method of a family that answers a method of the protocol.
+    """Mark a method as the handler of the gRPC method `name`.
 
-    `needs` says what such a call touches, and who may do that.
+    `needs` declares the permissions that the call requires.
 
-    It takes the `ServiceCall` and the decoded request. It answers through the call, at once or from
-    a callback, or is a coroutine function. It raises a `DLedgerError` to refuse: that becomes the
-    status of the answer.
+    The handler receives the `ServiceCall` and the decoded request, and may be a coroutine function.
+    It responds through the call, immediately or from a callback. If it raises a `DLedgerError`, the
+    error becomes the status of the response.
     """
 
     def mark(method: Method) -> Method:
@@ -79,11 +79,11 @@ def rpc(
 
 
 class ServiceCall:
-    """One call, as its handler sees it.
+    """A gRPC call as passed to its handler.
 
     Attributes:
-        call: What the wire knows of it: deadline, metadata, `on_closed`, unwritten bytes.
-        client: Who calls; what the broker knows a connection by.
+        call: The transport-level call: deadline, metadata, `on_closed`, unwritten bytes.
+        client: The caller, which stands in for a remoting connection.
     """
 
     __slots__ = ("_access", "_handle", "_response", "call", "client")
@@ -103,50 +103,50 @@ class ServiceCall:
         self._access = access
 
     def check(self, *needs: Need) -> None:
-        """Lets a call do what it does not hand on as a request.
+        """Authorize an action that does not go through a remoting request.
 
         Raises:
-            PermissionDeniedError: Its user may not.
+            PermissionDeniedError: The user lacks a required permission.
         """
         if self._access is not None and needs:
             self._access.check(self.client, self.call.method, *needs)
 
     def reply(self, response: Message) -> None:
-        """Answers with one message."""
+        """Respond with one message."""
         self.call.reply(response.SerializeToString())
 
     def refuse(self, code: Code, text: str) -> None:
-        """Answers with nothing but a status."""
+        """Respond with a status only."""
         self.reply(self._response(status=Status(code=code, message=text)))
 
     def fail(self, error: BaseException) -> None:
-        """Answers with the status that an error stands for."""
+        """Respond with the status that corresponds to an error."""
         self.refuse(*status_of(error))
 
     def write(self, response: Message) -> None:
-        """Sends one of several messages; `end` says that it was the last."""
+        """Send one message of a streaming response. Call `end` after the last."""
         self.call.write(response.SerializeToString())
 
     def end(self) -> None:
-        """Ends an answer of several messages."""
+        """End a streaming response."""
         self.call.end()
 
     def ask(
         self, code: RequestCode, fields: msgspec.Struct, body: bytes = b"", *, done: Done
     ) -> Request:
-        """Hands the broker a request, as any client may, to be answered here or by the leader.
+        """Dispatch a remoting request, to be handled here or forwarded to the leader.
 
-        Some clients tell their program that a message is lost when its outcome is unknown, or an
-        acknowledgement. So whoever leads next is asked once more, where that does no harm.
+        Some clients report a send or ack with an unknown outcome as failed. Requests that are safe
+        to retry are therefore retried once, at the next leader.
 
         Args:
-            code: What is asked for.
-            fields: The header that its handler reads.
-            body: The body.
-            done: Gets the answer once, perhaps before this returns; it may be a refusal.
+            code: The request code.
+            fields: The request header.
+            body: The request body.
+            done: Called once with the response or rejection, possibly before this returns.
 
         Returns:
-            The request; one that is `answered` needs nothing more.
+            The request. Its `answered` flag is set once it has a response.
         """
         if code in _ASKED_AGAIN:
             done = self._once_more(code, fields, body, done)
@@ -155,7 +155,7 @@ class ServiceCall:
     def _once_more(
         self, code: RequestCode, fields: msgspec.Struct, body: bytes, done: Done
     ) -> Done:
-        """Returns what takes an answer, and asks again if that says that the outcome is unknown."""
+        """Wrap `done` so that the request is retried once after an unknown outcome."""
 
         def first(answer: Answer) -> None:
             if answer.code == ResponseCode.SUCCESS or answer.error.definite or self.call.is_over:
@@ -163,7 +163,7 @@ class ServiceCall:
                 return
 
             def second(later: Answer) -> None:
-                # A refusal says nothing about the first time.
+                # A rejected retry does not reveal the outcome of the first attempt.
                 done(later if later.code == ResponseCode.SUCCESS else answer)
 
             self._hand_on(code, fields, body, second)
@@ -178,15 +178,15 @@ class ServiceCall:
         return request
 
     async def request(self, code: RequestCode, fields: msgspec.Struct, body: bytes = b"") -> Answer:
-        """Hands the broker a request, as `ask`, and waits for the answer.
+        """Dispatch a remoting request like `submit`, and wait for the response.
 
         Raises:
-            BrokerResponseError: It was not success.
+            BrokerResponseError: The response code is not SUCCESS.
         """
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 
         def done(answer: Answer) -> None:
-            if not answered.done():  # somebody still waits for it
+            if not answered.done():  # the waiter may have been cancelled
                 answered.set_result(answer)
 
         self.ask(code, fields, body, done=done)
@@ -200,22 +200,22 @@ Answering = Callable[[ServiceCall, Any], Awaitable[None] | None]
 
 
 class Telemetry(Protocol):
-    """Takes the calls in which clients and the broker speak for as long as both are there."""
+    """Handler for the long-lived, bidirectional Telemetry calls."""
 
-    def open(self, call: Call, client: GrpcClient, refusal: DLedgerError | None) -> Stream:
-        """Takes such a call before its first message, or says why it is refused."""
+    def open(self, call: Call, client: GrpcClient, rejection: DLedgerError | None) -> Stream:
+        """Open the stream for a new call, or reject the call with the given error."""
         ...
 
 
 class _Rpc(NamedTuple):
-    """How a method is answered."""
+    """A gRPC method and its bound handler."""
 
     about: Called
     handler: Answering
 
 
 class GrpcService:
-    """The service of the protocol. Satisfies `dledger.grpc.calls.Service`."""
+    """The RocketMQ messaging service. Implements `dledger.grpc.calls.Service`."""
 
     def __init__(
         self,
@@ -230,18 +230,18 @@ class GrpcService:
         tasks: Tasks,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        """Puts the service together.
+        """Create the service.
 
         Args:
             families: Objects with methods marked by `rpc`.
-            telemetry: Takes Telemetry calls.
-            clients: Who calls.
-            access: Who may; None: everybody.
-            others: Methods of other services, by their paths.
-            handle: Takes requests of clients of any kind: the dispatcher.
+            telemetry: Handles Telemetry calls.
+            clients: The connected clients.
+            access: Authorizes calls; None allows all.
+            others: Methods of other services, by path.
+            handle: The dispatcher's entry point for remoting requests.
             apply_answered: Applies the sends that were acknowledged but not applied yet.
-            tasks: Owner of calls that take a coroutine.
-            on_fatal: Ends the process.
+            tasks: Owner of the coroutine handlers' tasks.
+            on_fatal: Terminates the process.
         """
         self.streams = frozenset({TELEMETRY, *others})
         self._others = others
@@ -255,10 +255,10 @@ class GrpcService:
         self._rpcs = _rpcs_of(families)
 
     def unary(self, call: Call, message: bytes) -> None:
-        """Answers a call with one request, now or later."""
+        """Handle a call that has a single request."""
         found = self._rpcs.get(call.method)
         if found is None:
-            call.end(GrpcStatus.UNIMPLEMENTED, f"there is no method {call.method[:80]}")
+            call.end(GrpcStatus.UNIMPLEMENTED, f"unknown method {call.method[:80]}")
             return
         method, handler = found
         try:
@@ -290,13 +290,13 @@ class GrpcService:
             self._fail(service_call, error)
 
     def open_stream(self, call: Call) -> Stream:
-        """Takes a Telemetry call, or one to another service."""
+        """Open a Telemetry call or a call to another service."""
         if call.method != TELEMETRY:
             return self._others[call.method](call)
         try:
             return self._telemetry.open(call, self._client_of(call), None)
-        except DLedgerError as refusal:
-            return self._telemetry.open(call, GrpcClient(0, "", call), refusal)
+        except DLedgerError as rejection:
+            return self._telemetry.open(call, GrpcClient(0, "", call), rejection)
 
     def _client_of(self, call: Call) -> GrpcClient:
         access = self._access
@@ -307,11 +307,11 @@ class GrpcService:
         return client
 
     def connection_lost(self, connection: object) -> None:
-        """Forgets the clients of a connection."""
+        """Remove all clients of a closed connection."""
         self._clients.connection_lost(connection)
 
     def leave(self) -> None:
-        """Has all clients connect elsewhere: this replica is about to stop."""
+        """Tell all clients to connect to another replica before this one stops."""
         for client in self._clients:
             if client.voice is not None:
                 client.voice.leave()
@@ -320,7 +320,7 @@ class GrpcService:
         try:
             await cast("Awaitable[None]", handler(call, request))
         except asyncio.CancelledError:
-            call.fail(LeadershipLostError("the broker stops; the outcome is unknown"))
+            call.fail(LeadershipLostError("the broker is stopping; the outcome is unknown"))
             raise
         except Exception as error:
             self._fail(call, error)
@@ -334,13 +334,13 @@ class GrpcService:
 
 
 class Called(NamedTuple):
-    """What a method says of itself.
+    """The declaration of an `rpc` handler.
 
     Attributes:
-        attribute: Under which name its family has it.
-        name, request, response, needs: As given to `rpc`.
-        is_coroutine: Whether it is one.
-        about: Its docstring.
+        attribute: The Python method name.
+        name, request, response, needs: As passed to `rpc`.
+        is_coroutine: Whether the handler is a coroutine function.
+        about: The handler's docstring.
     """
 
     attribute: str
@@ -353,7 +353,7 @@ class Called(NamedTuple):
 
 
 def called(type_: type) -> list[Called]:
-    """Returns the methods of a family that answer calls."""
+    """Return the declarations of a class's `rpc` handlers."""
     found = []
     for attribute, method in inspect.getmembers_static(type_, inspect.isfunction):
         if hasattr(method, _MARK):
@@ -368,6 +368,8 @@ def _rpcs_of(families: Iterable[object]) -> dict[str, _Rpc]:
     rpcs: dict[str, _Rpc] = {}
     for family in families:
         for method in called(type(family)):
-            invariant(method.name not in rpcs, "two methods answer one call", name=method.name)
+            invariant(
+                method.name not in rpcs, "duplicate handler for a gRPC method", name=method.name
+            )
             rpcs[method.name] = _Rpc(method, getattr(family, method.attribute))
     return rpcs

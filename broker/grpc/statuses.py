@@ -1,7 +1,7 @@
-"""What a 5.x client is told of a failure: a code and a text in the answer itself.
+"""Mapping of errors to the status codes in responses to 5.x clients.
 
-Requests that another replica has answered come back as a response code, so errors of this one are
-judged by theirs too: a client gets the same status wherever it is connected.
+A forwarded request fails with a remoting response code. Local errors are mapped through their
+response code too, so a client gets the same status from every replica.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _CODES: Final[Mapping[int, Code]] = MappingProxyType(
 
 
 class CallRefusedError(RequestError):
-    """A call is refused with a status of the protocol's own. It had no effect."""
+    """A call was rejected with a specific 5.x status code and had no effect."""
 
     def __init__(self, status: Code, text: str) -> None:
         super().__init__(text)
@@ -48,7 +48,7 @@ class CallRefusedError(RequestError):
 
 
 def status_of(error: BaseException) -> tuple[Code, str]:
-    """Returns the code and text that a client is answered."""
+    """Return the status code and text to report for an error."""
     text = str(error) or type(error).__name__
     if isinstance(error, CallRefusedError):
         return error.status, text
@@ -62,12 +62,12 @@ def status_of(error: BaseException) -> tuple[Code, str]:
 
 
 def status_of_response(code: int, *, definite: bool) -> Code:
-    """Returns what a response code means to 5.x clients.
+    """Return the 5.x status code for a remoting response code.
 
     Args:
         code: A `ResponseCode`.
         definite: Whether the request certainly had no effect.
     """
     if code != ResponseCode.SUCCESS and not definite:
-        return Code.PROXY_TIMEOUT  # "outcome unknown": sends are tried again with the same id
+        return Code.PROXY_TIMEOUT  # outcome unknown: clients retry a send with the same id
     return _CODES.get(code, Code.INTERNAL_SERVER_ERROR)

@@ -1,14 +1,11 @@
-"""Telemetry: the stream on which a client says what it is, and the broker speaks by itself.
+"""The Telemetry stream: client settings and broker-initiated requests.
 
-What the broker wants of clients, as 5.x clients are told it, and what they answer. Pure.
+A client sends its Settings, and the broker returns them completed. A client that gets incomplete
+Settings may hang or stop reading the stream, so every field that any client reads is set.
 
-The broker asks as it asks every client: by a request code with a body. For these clients that
-becomes a command on their Telemetry stream; what there is no command for, they need not know.
-
-What a client is told to work by, made of what it says about itself. Pure.
-
-A client that gets an incomplete answer may wait for ever, or cease to listen, so everything is set
-that any of them looks at.
+The broker issues requests to clients as remoting requests. This module translates them into
+Telemetry commands and translates the results back. One-way requests without an equivalent command
+are dropped.
 """
 
 from __future__ import annotations
@@ -60,11 +57,11 @@ logger = logging.getLogger(__name__)
 
 
 class CannotBeAskedError(RequestError):
-    """There is no such question to 5.x clients."""
+    """The request has no equivalent for 5.x clients."""
 
 
 def notice(code: int, ext: Mapping[str, Any], body: bytes) -> pb.TelemetryCommand | None:
-    """Returns what a one-way request becomes; None if these clients need not know."""
+    """Translate a one-way request into a command, or return None if it has no equivalent."""
     if code != RequestCode.CHECK_TRANSACTION_STATE:
         return None
     message = decode_stored(body)
@@ -78,10 +75,10 @@ def notice(code: int, ext: Mapping[str, Any], body: bytes) -> pb.TelemetryComman
 
 
 def question(code: int, body: bytes, nonce: str) -> pb.TelemetryCommand:
-    """Returns what a request becomes.
+    """Translate a request into a command.
 
     Raises:
-        CannotBeAskedError: Nothing.
+        UnsupportedClientRequestError: The request has no equivalent command.
     """
     if code == RequestCode.GET_CONSUMER_RUNNING_INFO:
         stacks = pb.PrintThreadStackTraceCommand(nonce=nonce)
@@ -92,11 +89,11 @@ def question(code: int, body: bytes, nonce: str) -> pb.TelemetryCommand:
             nonce=nonce, message=encode_message(message, pb.Resource(name=message.topic))
         )
         return pb.TelemetryCommand(verify_message_command=verify)
-    raise CannotBeAskedError(f"clients that speak gRPC cannot be asked {RequestCode(code).name}")
+    raise CannotBeAskedError(f"gRPC clients do not support {RequestCode(code).name}")
 
 
 def nonce_of(command: pb.TelemetryCommand) -> str:
-    """Returns to which question a command is the answer; empty if to none."""
+    """Return the nonce of the request that a command responds to, or "" if there is none."""
     match command.WhichOneof("command"):
         case "thread_stack_trace":
             return command.thread_stack_trace.nonce
@@ -106,11 +103,11 @@ def nonce_of(command: pb.TelemetryCommand) -> str:
 
 
 def to_remoting_response(command: pb.TelemetryCommand, took_ms: int) -> Command:
-    """Returns the response that an answer stands for.
+    """Translate a client's result command into a remoting response.
 
     Args:
-        command: As the client sent it.
-        took_ms: Since it was asked.
+        command: The command that the client sent.
+        took_ms: Time since the request was sent.
     """
     status = command.status
     is_done = status.code in (Code.OK, 0)
@@ -135,10 +132,10 @@ def to_remoting_response(command: pb.TelemetryCommand, took_ms: int) -> Command:
 SEND_ATTEMPTS_MAX: Final = 3
 RECEIVE_BATCH_SIZE: Final = 32
 LONG_POLLING_S: Final = 20
-# What stands for "without end" in a group's settings.
+# The attempt count sent for a consumer group with unlimited retries.
 _ATTEMPTS_ENDLESS: Final = 2**31 - 1
-# Node's client tries again by these alone, and takes the seconds for milliseconds. Either way the
-# last attempt comes late enough to be worth it.
+# The Node.js client supports only exponential backoff and reads the seconds as milliseconds. In
+# either unit, these values delay the last attempt enough to be useful.
 _NODE: Final = "HTTP"
 _NODE_BACKOFF: Final = pb.ExponentialBackoff(
     initial=pb.Duration(seconds=10), max=pb.Duration(seconds=7200), multiplier=2
@@ -146,7 +143,7 @@ _NODE_BACKOFF: Final = pb.ExponentialBackoff(
 
 
 def complete_publishing(settings: pb.Settings) -> None:
-    """Completes the settings of a producer."""
+    """Fill in the broker's part of a producer's settings."""
     settings.client_type = ClientType.PRODUCER
     settings.publishing.max_body_size = MESSAGE_BODY_BYTES_MAX
     settings.publishing.validate_message_type = True
@@ -164,13 +161,13 @@ def complete_publishing(settings: pb.Settings) -> None:
 def complete_subscription(
     settings: pb.Settings, group: GroupConfig, delays_ms: Sequence[int], language: str
 ) -> None:
-    """Completes the settings of a consumer.
+    """Fill in the broker's part of a consumer's settings.
 
     Args:
-        settings: As the client sent them.
-        group: Its group, or how a new one would be.
-        delays_ms: Before the second attempt, the third, and so on; then the last one again.
-        language: As the client calls its own.
+        settings: The settings that the client sent; modified in place.
+        group: The consumer group's configuration, or the defaults for a new group.
+        delays_ms: The delay before each redelivery. The last value repeats.
+        language: The language name that the client sent.
     """
     subscription = settings.subscription
     subscription.fifo = group.consume_message_orderly
@@ -181,7 +178,7 @@ def complete_subscription(
     if language == _NODE:
         policy.exponential_backoff.CopyFrom(_NODE_BACKOFF)
     else:
-        # Python's client reads whole seconds.
+        # The official Python client reads whole seconds only.
         delays = [pb.Duration(seconds=max(1, delay_ms // 1000)) for delay_ms in delays_ms]
         policy.customized_backoff.next.extend(delays)
     settings.backoff_policy.CopyFrom(policy)
@@ -189,40 +186,42 @@ def complete_subscription(
 
 
 QUESTIONS_MAX: Final = 256
-# What the settings that a client sends over this stream touch.
+# The permissions that a client's Settings require, for the documentation.
 NEEDS: Final = "Pub on the topics; or Sub on the group and its topics"
 _LITE: Final = (ClientType.LITE_PUSH_CONSUMER, ClientType.LITE_SIMPLE_CONSUMER)
-# What a client may say of itself: as much as the clients themselves allow.
+# Limits on client properties, the same as the official clients enforce.
 _PROPERTIES_MAX, _NAME_MAX, _VALUE_MAX, _PROPERTIES_BYTES_MAX = 32, 64, 256, 4096
 
 
 class Telemetry:
-    """Takes Telemetry calls."""
+    """Handler for Telemetry calls."""
 
     def __init__(
         self, context: BrokerContext, membership: Membership, access: Access | None
     ) -> None:
-        """Takes its parts; without `access` clients may do what they want."""
+        """Create the handler. If `access` is None, clients are not authorized."""
         self._context = context
         self._membership = membership
         self._access = access
 
-    def open(self, call: Call, client: GrpcClient, refusal: DLedgerError | None) -> TelemetryStream:
-        """Takes a call. A client has one such stream; a newer one takes the place of an older."""
+    def open(
+        self, call: Call, client: GrpcClient, rejection: DLedgerError | None
+    ) -> TelemetryStream:
+        """Open a client's stream, replacing its previous stream if it has one."""
         stream = TelemetryStream(self, call, client)
-        if refusal is not None:
-            stream.refuse(refusal)
+        if rejection is not None:
+            stream.refuse(rejection)
         return stream
 
     def settle(self, client: GrpcClient, settings: pb.Settings) -> None:
-        """Takes in what a client says of itself, and completes it.
+        """Validate a client's settings, register the client, and complete the settings.
 
         Raises:
-            DLedgerError: It cannot be served; the text says why.
+            DLedgerError: The settings are invalid, unsupported or not permitted.
         """
         _check_properties(settings.client_properties)
         if settings.client_type in _LITE:
-            raise CallRefusedError(Code.NOT_IMPLEMENTED, "this broker has no lite topics")
+            raise CallRefusedError(Code.NOT_IMPLEMENTED, "lite topics are not supported")
         match settings.WhichOneof("pub_sub"):
             case "publishing":
                 topics = [topic_name(topic) for topic in settings.publishing.topics]
@@ -238,7 +237,7 @@ class Telemetry:
                 levels = parse_levels(self._context.config.timers.delay_levels)
                 complete_subscription(settings, group, levels, client.language)
             case _:
-                text = "the settings name neither what is published nor what is subscribed to"
+                text = "invalid settings: expected publishing or subscription"
                 raise CallRefusedError(Code.BAD_REQUEST, text)
 
     def _check(self, client: GrpcClient, *needs: Need) -> None:
@@ -246,12 +245,12 @@ class Telemetry:
             self._access.check(client, "Telemetry", *needs)
 
     def ended(self, client: GrpcClient) -> None:
-        """Takes note that a client does not listen any more."""
+        """Record that a client's stream has ended."""
         self._membership.cannot_be_asked(client)
 
 
 class TelemetryStream:
-    """One client's stream. Satisfies `calls.Stream`, and is the client's `Voice`."""
+    """One client's Telemetry stream. Implements `calls.Stream` and `ClientChannel`."""
 
     def __init__(self, telemetry: Telemetry, call: Call, client: GrpcClient) -> None:
         self._telemetry = telemetry
@@ -265,16 +264,16 @@ class TelemetryStream:
         client.voice = self
         call.on_closed = self._ended
 
-    # --- what the client says ---
+    # --- from the client ---
 
     def on_message(self, message: bytes) -> None:
-        """Takes what the client says of itself, or an answer."""
+        """Handle the client's settings or its response to a request."""
         if self._is_over:
             return
         try:
             command = pb.TelemetryCommand.FromString(message)
         except DecodeError as error:
-            self.refuse(CallRefusedError(Code.BAD_REQUEST, f"a malformed command: {error}"))
+            self.refuse(CallRefusedError(Code.BAD_REQUEST, f"the command is malformed: {error}"))
             return
         if command.WhichOneof("command") == "settings":
             settings = command.settings
@@ -290,21 +289,23 @@ class TelemetryStream:
             waiting.set_result(command)
 
     def on_half_closed(self) -> None:
-        """Ends the stream of a client that has nothing more to say."""
+        """Close the stream after the client has closed its side."""
         self.close()
 
-    # --- what the broker says ---
+    # --- to the client ---
 
     def tell(self, code: int, ext: Ext, body: Body) -> None:
-        """As `Voice.tell`."""
+        """Send a one-way request, or drop it if it has no equivalent command."""
         command = notice(code, _fields(ext), _joined(body))
         if command is not None:
             self._write(command)
 
     async def ask(self, code: int, ext: Ext, body: Body, timeout_s: float) -> Command:
-        """As `Voice.ask`."""
+        """Send a request and wait for the response. See `ClientChannel.request`."""
         if len(self._asked) >= QUESTIONS_MAX:
-            raise FlowControlError(f"{self._client.client_id} has {QUESTIONS_MAX} questions open")
+            raise FlowControlError(
+                f"client {self._client.client_id} already has {QUESTIONS_MAX} requests in flight"
+            )
         loop = asyncio.get_running_loop()
         nonce = str(next(self._nonces))
         command = question(code, _joined(body), nonce)
@@ -316,40 +317,40 @@ class TelemetryStream:
             async with asyncio.timeout(timeout_s):
                 answer = await waiting
         except TimeoutError as error:
-            text = f"{self._client.client_id} did not answer within {timeout_s:g} s"
+            text = f"client {self._client.client_id} did not respond within {timeout_s:g} s"
             raise RequestTimeoutError(text) from error
         finally:
             del self._asked[nonce]
         return to_remoting_response(answer, int((loop.time() - began_s) * 1000))
 
     def leave(self) -> None:
-        """Has the client connect elsewhere: this replica is about to stop."""
+        """Tell the client to connect to another replica, and close the stream."""
         again = pb.ReconnectEndpointsCommand(nonce=str(next(self._nonces)))
         self._write(pb.TelemetryCommand(reconnect_endpoints_command=again))
         self.close()
 
     def close(self) -> None:
-        """Ends the stream."""
+        """Close the stream."""
         self._call.end()
         self._ended()
 
-    # --- inside ---
+    # --- internals ---
 
     def _write(self, command: pb.TelemetryCommand) -> None:
         self._call.write(command.SerializeToString())
 
     def refuse(self, error: DLedgerError) -> None:
-        """Ends the stream of a client that cannot be served, and says why."""
+        """Report an error to the client and close the stream."""
         code, text = status_of(error)
         client = self._client
         logger.warning(
-            "client refused: reason=%s client=%s peer=%s:%d",
+            "client rejected: reason=%s client=%s peer=%s:%d",
             text,
             client.client_id,
             client.peer_host,
             client.peer_port,
         )
-        # Some clients look at this, the others at how the call ends.
+        # Some clients read this status; the others read the call's gRPC status.
         self._write(pb.TelemetryCommand(status=pb.Status(code=code, message=text)))
         self._call.end(GrpcStatus.INVALID_ARGUMENT, text)
         self._ended()
@@ -377,8 +378,9 @@ def _check_properties(properties: Mapping[str, str]) -> None:
         )
     ):
         text = (
-            f"client_properties may hold {_PROPERTIES_MAX} pairs of {_NAME_MAX} and {_VALUE_MAX} "
-            f"characters at most, and {_PROPERTIES_BYTES_MAX} bytes in all"
+            f"client_properties is too large: the limits are {_PROPERTIES_MAX} "
+            f"entries, {_NAME_MAX} characters per name, {_VALUE_MAX} per value and "
+            f"{_PROPERTIES_BYTES_MAX} bytes in total"
         )
         raise CallRefusedError(Code.INVALID_CLIENT_PROPERTIES, text)
 

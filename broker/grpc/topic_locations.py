@@ -1,7 +1,7 @@
-"""In which broker groups a topic is, and where these serve 5.x clients.
+"""Lookup of a topic's broker groups and their gRPC addresses.
 
-Nameservers know the groups of a topic and the addresses of their replicas for remoting clients.
-Where a replica serves 5.x clients it says itself; it is asked now and then.
+Nameservers know a topic's broker groups, but only the remoting addresses of their replicas. A
+replica's gRPC address is read from its runtime info and cached.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ LEADER_ID: Final = 0
 ASK_S: Final = 0.5
 REQUEST_S: Final = 3.0
 FRESH_S: Final = 10.0
-# What is remembered for when nobody answers; beyond it, everything is asked anew.
+# Size of each cache. A full cache is cleared.
 REMEMBERED_MAX: Final = 4096
 
 
 class Holder(NamedTuple):
-    """A broker group that holds a topic.
+    """A broker group that hosts a topic.
 
     Attributes:
-        broker_name: The group.
-        topic: Its settings of the topic.
-        addresses: Where its replicas serve 5.x clients, by broker id; 0 leads.
+        broker_name: The name of the broker group.
+        topic: The topic's configuration in that group.
+        addresses: The replicas' gRPC addresses by broker id; 0 is the leader.
     """
 
     broker_name: str
@@ -54,19 +54,19 @@ class Holder(NamedTuple):
 
 
 class Groups:
-    """Finds the groups of topics. Loop only."""
+    """Locator of the broker groups that host a topic. Call on the event loop."""
 
     def __init__(self, context: BrokerContext, client: RemotingClient) -> None:
         self._context = context
         self._client = client
         self._nameservers = list(context.config.nameservers)
         self._routes: dict[str, TopicRouteData] = {}
-        # By remoting address: where 5.x clients are served, and when that was asked.
+        # By remoting address: the gRPC address and the time it was fetched.
         self._served: dict[str, tuple[str, float]] = {}
         self._asked: dict[str, asyncio.Task[None]] = {}
 
     async def own(self, topic: TopicConfig) -> Holder:
-        """Returns this replica's own group."""
+        """Return a topic's location in this replica's broker group."""
         raft, config = self._context.raft, self._context.config
         addresses = {
             LEADER_ID if member.id == raft.leader_id else member.number + 1: member.address
@@ -75,11 +75,11 @@ class Groups:
         return Holder(config.broker_name, topic, await self._serving(addresses))
 
     async def others(self, name: str, topic: TopicConfig | None) -> list[Holder]:
-        """Returns the other groups that hold a topic, by name.
+        """Return a topic's locations in other broker groups, sorted by group name.
 
         Args:
-            name: The topic.
-            topic: Its settings in this group, None if it is not here.
+            name: The topic name.
+            topic: The topic's configuration in this broker group, if it has one.
         """
         route = await self._route(name)
         if route is None:
@@ -90,7 +90,7 @@ class Groups:
         for queues in sorted(route.queue_datas, key=lambda data: data.broker_name):
             addresses = places.get(queues.broker_name, {})
             if queues.broker_name == own_name or LEADER_ID not in addresses:
-                continue  # nobody can send to a group without a leader, nor pop
+                continue  # a broker group without a leader serves neither sends nor pops
             if topic is None:
                 topic = await self._settings(name, addresses[LEADER_ID])
             settings = TopicConfig(
@@ -108,12 +108,12 @@ class Groups:
     async def request(
         self, broker_name: str, topic: str, code: RequestCode, header: msgspec.Struct
     ) -> Command:
-        """Asks another group that holds a topic for something.
+        """Send a request to the leader of another broker group that hosts `topic`.
 
         Raises:
-            NotFoundError: There is no such group, or it has no leader.
-            BrokerResponseError: It refused.
-            DLedgerError: It did not answer.
+            NotFoundError: The broker group is not in the topic's route or has no leader.
+            BrokerResponseError: The request was rejected.
+            DLedgerError: No response arrived.
         """
         route = await self._route(topic)
         places = (
@@ -121,14 +121,14 @@ class Groups:
         )
         address = places.get(broker_name, {}).get(LEADER_ID)
         if address is None:
-            raise NotFoundError(f"no broker group {broker_name} with topic {topic} is there")
+            raise NotFoundError(f"no leader found for broker group {broker_name} of topic {topic}")
         answer = await self._client.request(address, code, header, timeout_s=REQUEST_S)
         if answer.code != ResponseCode.SUCCESS:
             raise response_error(answer, address)
         return answer
 
     async def _route(self, topic: str) -> TopicRouteData | None:
-        """Returns what a nameserver says of a topic, or said last if none answers."""
+        """Fetch a topic's route. Return the cached route if no nameserver responds."""
         header = GetRouteHeader(topic=topic, own_addresses=True)
         for nameserver in list(self._nameservers):
             try:
@@ -144,13 +144,13 @@ class Groups:
                     route = self._routes[topic] = decode_topic_route(answer.body)
                     return route
             except DLedgerError as error:
-                logger.debug("no route: nameserver=%s reason=%s", nameserver, error)
-                self._nameservers.remove(nameserver)  # the next one is asked first from now on
+                logger.debug("route lookup failed: nameserver=%s reason=%s", nameserver, error)
+                self._nameservers.remove(nameserver)  # try this nameserver last from now on
                 self._nameservers.append(nameserver)
         return self._routes.get(topic)
 
     async def _settings(self, topic: str, address: str) -> TopicConfig | None:
-        """Asks a broker for its settings of a topic."""
+        """Fetch a topic's configuration from a broker, or return None on failure."""
         header = GetTopicConfigHeader(topic=topic)
         try:
             code = RequestCode.GET_TOPIC_CONFIG
@@ -159,10 +159,10 @@ class Groups:
         except DLedgerError:
             return None
 
-    # --- where replicas serve 5.x clients ---
+    # --- gRPC addresses of replicas ---
 
     async def _serving(self, addresses: Mapping[int, str]) -> dict[int, str]:
-        """Returns where replicas serve 5.x clients; waits only for those never asked before."""
+        """Map remoting addresses to gRPC addresses, waiting only for uncached ones."""
         now_s = asyncio.get_running_loop().time()
         unknown = []
         for address in addresses.values():
@@ -186,14 +186,14 @@ class Groups:
         return self._served.get(address, ("", 0.0))[0]
 
     async def _ask(self, address: str) -> None:
-        served = self._served_at(address)  # one that does not answer is where it was
+        served = self._served_at(address)  # keep the cached address if the request fails
         try:
             code = RequestCode.GET_BROKER_RUNTIME_INFO
             answer = await self._client.request(address, code, timeout_s=ASK_S)
             if answer.code == ResponseCode.SUCCESS:
                 served = decode_kv_table(answer.body).get("grpcAddress", "")
         except DLedgerError as error:
-            logger.debug("cannot tell 5.x clients an address: replica=%s reason=%s", address, error)
+            logger.debug("cannot fetch the gRPC address: replica=%s reason=%s", address, error)
         finally:
             del self._asked[address]
         if len(self._served) >= REMEMBERED_MAX:

@@ -1,6 +1,7 @@
-"""The transaction ids of 5.x clients: where the half message lies. Pure.
+"""Transaction ids for 5.x clients. No I/O.
 
-So a transaction can be ended at any replica, at any time, without a table of what was sent.
+An id encodes the position of the half message, so any replica can end the transaction at any time
+without a lookup table.
 """
 
 from __future__ import annotations
@@ -15,24 +16,26 @@ _ID = re.compile(r"([0-9a-f]{1,15})-([0-9a-f]{1,15})")
 
 
 class TransactionId(NamedTuple):
-    """A half message's offset in its queue, and in the log."""
+    """The queue offset and the physical offset of a half message."""
 
     half_offset: int
     physical_offset: int
 
     def encode(self) -> str:
-        """Returns the id as clients get it."""
+        """Return the id as the string that clients receive."""
         return f"{self.half_offset:x}-{self.physical_offset:x}"
 
 
 def decode_transaction_id(text: str) -> TransactionId:
-    """Returns an id as it was given out.
+    """Parse a transaction id.
 
     Raises:
-        CallRefusedError: It was not.
+        CallRejectedError: The id is malformed.
     """
     match = _ID.fullmatch(text)
     if match is None:
         status = Code.INVALID_TRANSACTION_ID
-        raise CallRefusedError(status, f"transaction id {text[:80]!r} is not one of this broker's")
+        raise CallRefusedError(
+            status, (f"invalid transaction id {text[:80]!r}: not issued by this broker")
+        )
     return TransactionId(int(match[1], 16), int(match[2], 16))

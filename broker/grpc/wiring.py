@@ -1,4 +1,4 @@
-"""Puts the service for 5.x clients together, when the first of them is there."""
+"""Construction of the gRPC service, on the first gRPC connection."""
 
 from __future__ import annotations
 
@@ -36,17 +36,17 @@ from dledger.remoting.server import Connection
 def make_service(
     services: Services, *, handle: Handle, connection_lost: Callable[[Connection], None]
 ) -> GrpcService:
-    """Returns the service.
+    """Build the gRPC service.
 
     Args:
-        services: What the broker's other processors use.
-        handle: Takes requests of clients of any kind: the dispatcher.
-        connection_lost: Is told of each client that is gone, as of a remoting connection.
+        services: The broker components that the handlers use.
+        handle: The dispatcher's entry point for remoting requests.
+        connection_lost: Called for each lost client, as for a remoting connection.
     """
     context = services.context
     message_ids = context.appender.message_ids
     if message_ids is None:
-        raise InvariantError("the appender does not know messages by their ids")
+        raise InvariantError("the appender has no message id table for deduplication")
     renewal = Renewal(context, services.holds, services.client)
 
     def lost(client: GrpcClient) -> None:
@@ -88,11 +88,11 @@ def make_service(
 
 
 def _methods(families: Iterable[object]) -> Iterator[Method]:
-    """Yields what tools are told of the methods that are served."""
+    """Yield the signatures of the served methods, for reflection."""
     for family in families:
         for each in called(type(family)):
             response = cast("type[Message]", each.response)
-            # Where a message of the answer is one of several things, there are several of them.
+            # Exactly the streaming responses have a oneof named "content".
             is_stream = "content" in response.DESCRIPTOR.oneofs_by_name
             yield Method(each.name, each.request, response, answers_often=is_stream)
     yield Method(TELEMETRY, TelemetryCommand, TelemetryCommand, asks_often=True, answers_often=True)

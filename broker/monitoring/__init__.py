@@ -1,1 +1,1 @@
-"""What a broker shows of itself and of what passes through."""
+"""Metrics, health checks and diagnostic requests."""

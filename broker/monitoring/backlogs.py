@@ -1,7 +1,4 @@
-"""How far consumer groups are behind: messages that can still reach them, and since when.
-
-How many messages a consumer group was given and has not acknowledged.
-"""
+"""Consumer lag: the count and age of unconsumed messages, and the count of unacked ones."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ from store.state.state_store import StateStore
 
 
 class Waiting(NamedTuple):
-    """The first message of a queue that a group has not consumed."""
+    """The position of a consumer group's first unconsumed message in a queue."""
 
     topic_id: int
     queue_id: int
@@ -25,11 +22,11 @@ class Waiting(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """What a group has not consumed of a topic.
+    """A consumer group's unconsumed messages in one topic.
 
     Attributes:
-        messages: So many; what retention has deleted does not count.
-        waiting: The first of each queue that has some.
+        messages: The message count, excluding messages deleted by retention.
+        waiting: The first unconsumed message of each queue that has one.
     """
 
     topic: str
@@ -39,17 +36,17 @@ class Backlog(NamedTuple):
 
 
 class Backlogs:
-    """Looks at what groups have not consumed. One loop; keeps what it read for the next look."""
+    """Calculator of consumer backlogs, with a cache of store timestamps. Not thread-safe."""
 
     def __init__(
         self, store: StateStore, reader: MessageReader, has_left: Callable[[str, str], bool]
     ) -> None:
-        """Takes what is looked at.
+        """Create the calculator.
 
         Args:
-            store: Offsets and queues.
-            reader: Tells when a message was stored.
-            has_left: Whether a group consumes a topic no more.
+            store: Source of consumer offsets and queue bounds.
+            reader: Source of store timestamps.
+            has_left: Returns whether a consumer group has unsubscribed from a topic.
         """
         self._store = store
         self._reader = reader
@@ -57,9 +54,9 @@ class Backlogs:
         self._known: dict[Waiting, int] = {}
 
     def all(self, count_max: int) -> Iterator[Backlog]:
-        """Yields the backlog of each group in each topic, at most about so many.
+        """Yield the backlog of each consumer group and topic, up to about `count_max`.
 
-        Cost: two look-ups a queue; no message is read.
+        Cost: two lookups per queue; no message is read.
         """
         count = 0
         for group in self._store.groups_with_offsets():
@@ -70,11 +67,11 @@ class Backlogs:
                 return
 
     def of_group(self, group: str, offsets: Mapping[tuple[str, int], int]) -> list[Backlog]:
-        """Returns the backlog of a group in each topic that it consumes.
+        """Return a consumer group's backlog in each topic that it consumes.
 
         Args:
-            group: The group.
-            offsets: Its stored ones, by topic and queue.
+            group: The consumer group.
+            offsets: Its committed offsets by topic and queue id.
         """
         waiting: dict[str, list[Waiting]] = {}
         messages: dict[str, int] = {}
@@ -90,9 +87,9 @@ class Backlogs:
         return [Backlog(name, group, messages[name], waiting[name]) for name in sorted(waiting)]
 
     def since_ms(self, waiting: Collection[Waiting]) -> int:
-        """Returns when the oldest of some messages was stored, 0 without any.
+        """Return the earliest store timestamp of the given messages, or 0 if there are none.
 
-        Cost: one read for each that the last look did not see; some 10 µs.
+        Cost: one read of about 10 µs for each message that is not cached.
         """
         found = []
         for each in waiting:
@@ -100,7 +97,7 @@ class Backlogs:
             if stored_ms is None:
                 try:
                     stored_ms = self._reader.store_timestamp(*each) or 0
-                except DLedgerError:  # deleted since
+                except DLedgerError:  # deleted in the meantime
                     stored_ms = 0
             if stored_ms:
                 self._known[each] = stored_ms
@@ -108,35 +105,32 @@ class Backlogs:
         return min(found, default=0)
 
     def forget(self, still: Collection[Waiting]) -> None:
-        """Keeps only what it knows of these."""
+        """Evict all cached timestamps except those of the given messages."""
         self._known = {each: self._known[each] for each in still if each in self._known}
 
 
 def unread(
     store: StateStore, topic: TopicConfig, queue_id: int, offset: int | None
 ) -> tuple[int, int]:
-    """Returns where a group goes on in a queue, and how many messages there are from there on.
+    """Return a consumer group's next offset in a queue and its lag in messages.
 
-    Args:
-        store: Knows the queue.
-        topic, queue_id: The queue.
-        offset: The stored one; None: it has consumed nothing.
+    `offset` is the committed offset, or None if the group has committed none.
     """
     offset_min, offset_max = store.queue_bounds(topic.topic_id, queue_id)
     position = offset_min if offset is None else max(offset, offset_min)
     return position, max(0, offset_max - position)
 
 
-def in_hand(
+def count_unacked(
     context: BrokerContext, group: str, first: Waiting, popped: Mapping[bytes, QueueRow]
 ) -> int:
-    """Returns how many messages of a queue members were given, from the first that waits on.
+    """Return how many messages were delivered from the first unconsumed message on.
 
     Args:
-        context: The broker's parts.
-        group: The group.
-        first: Where it is in the queue.
-        popped: From `queue_rows`.
+        context: The broker context.
+        group: The consumer group.
+        first: The group's first unconsumed message in the queue.
+        popped: The result of `queue_rows`.
     """
     topic_id, queue_id, at = first
     given = context.statistics.place(group, topic_id, queue_id) or 0

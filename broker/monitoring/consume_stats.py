@@ -1,4 +1,4 @@
-"""Rates and lags: 208, 315 and 317."""
+"""Handlers for GET_CONSUME_STATS, GET_BROKER_CONSUME_STATS and VIEW_BROKER_STATS_DATA."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ from dledger.remoting.commands import Command
 from dledger.remoting.headers import GetConsumeStatsHeader
 from dledger.remoting.server import Connection
 
-# What 317 looks at most: groups and topics, each with a read for every queue.
+# Limit on group-topic pairs in GET_BROKER_CONSUME_STATS. Each costs a read per queue.
 GROUP_TOPICS_MAX = 10_000
 
 
 class StatisticNotFoundError(RequestError):
-    """Nothing was counted under this name and key."""
+    """No statistic exists for the requested name and key."""
 
 
 class StatisticsProcessor:
-    """Says how much passes through and how far consumers are behind."""
+    """Handlers that report throughput and consumer lag."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
         self._context = context
@@ -47,9 +47,9 @@ class StatisticsProcessor:
         needs=[on_group(SEE), checks("Pub, Sub or Get on the topics")],
     )
     def consume_stats(self, connection: Connection, command: Command) -> None:
-        """208: for every queue a group consumes, how far it is behind, and how fast it is.
+        """Report a consumer group's lag in each queue and its consumption rate.
 
-        Topics that a group online has left are shown only to those who ask for them by name.
+        A topic that an online group has unsubscribed from is included only if requested by name.
         """
         header = command.header(GetConsumeStatsHeader)
         wanted = {name for name in (header.topic, *header.topic_list.split(";")) if name}
@@ -62,7 +62,7 @@ class StatisticsProcessor:
 
     @answers(Code.GET_BROKER_CONSUME_STATS, at=Place.LEADER, needs=[on_cluster(GET)])
     def all_consume_stats(self, connection: Connection, command: Command) -> None:
-        """317: the same of every group, a record for each of its topics."""
+        """Report the lag and rate of every consumer group, with one record per topic."""
         store = self._context.store
         groups: dict[str, list[ConsumeStats]] = {}
         count = 0
@@ -78,10 +78,10 @@ class StatisticsProcessor:
 
     @answers(Code.VIEW_BROKER_STATS_DATA, at=Place.HERE, needs=[on_cluster(GET)])
     def view(self, connection: Connection, command: Command) -> None:
-        """315: one statistic over the last minute, hour and day.
+        """Report one statistic for the last minute, hour and day.
 
         Raises:
-            StatisticNotFoundError: Nothing was counted.
+            StatisticNotFoundError: The statistic does not exist.
         """
         header = command.header(ViewStatisticsHeader)
         meter = self._meter(header.name, header.key)
@@ -97,7 +97,7 @@ class StatisticsProcessor:
         )
         connection.reply(command, body=encode_broker_statistics(statistics))
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------
 
     def _consumed(self, group: str, stored: Iterable[tuple[str, int]]) -> set[str]:
         has_left = self._context.clients.has_left
@@ -145,14 +145,14 @@ class StatisticsProcessor:
     ) -> OffsetWrapper:
         store = self._context.store
         offset_max = store.queue_bounds(topic.topic_id, queue_id)[1]
-        # What retention has deleted can no more be consumed: it is no backlog.
+        # Messages deleted by retention do not count as lag.
         position, behind = unread(store, topic, queue_id, consumed)
         given = self._context.statistics.place(group, topic.topic_id, queue_id) or 0
         last_ms = self._reader.store_timestamp(topic.topic_id, queue_id, position - 1)
         return OffsetWrapper(
             broker_offset=offset_max,
             consumer_offset=position,
-            # What lies between is in the hands of consumers.
+            # Messages between consumer_offset and pull_offset are delivered but unacked.
             pull_offset=min(max(position, given), max(position, offset_max)),
             last_timestamp_ms=last_ms or 0,
             waiting_since_ms=(

@@ -1,7 +1,8 @@
-"""What waits, and for what: 30090 to 30093, ours. Serving leader only.
+"""Handlers for GET_BACKLOGS and GET_BACKLOG (dledger extensions). Leader only.
 
-Answers to "why is this message not consumed?". Everything is looked up when somebody asks; a look
-at thousands of groups is made in steps, for a leader that is busy for long is thought dead.
+They report consumer lag and its cause. Everything is computed on request. A scan of thousands of
+consumer groups yields to the event loop regularly, because a blocked leader misses heartbeats and
+triggers an election.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from broker import names
 from broker.access.permissions import SEE, SEE_ALL, USE, checks, of_topic, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import Place, answers
-from broker.monitoring.backlogs import Backlogs, Waiting, in_hand, unread
+from broker.monitoring.backlogs import Backlogs, Waiting, count_unacked, unread
 from broker.replicated.pop_leases import holder_of
 from broker.replicated.pop_table import (
     QueueRow,
@@ -51,17 +52,17 @@ from dledger.remoting.bodies.backlogs import (
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
-RUNS_SHOWN_MAX: Final = 20  # of each queue
+RUNS_SHOWN_MAX: Final = 20  # per queue
 QUEUES_SHOWN_MAX: Final = 2000
 TIMERS_SEEN_MAX: Final = 1000
 TIMERS_SEEN_BYTES_MAX: Final = 1024 * 1024
 _ALL: Final = 1 << 62
 _RETRY: Final = RETRY_PREFIX.encode()
-STEP_S: Final = 0.002  # between two turns of the event loop
+STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
 
 
 class StandingProcessor:
-    """Says how far consumer groups are, and who has what of their messages."""
+    """Handlers that report consumer groups' progress and unacked messages."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
         self._context = context
@@ -76,10 +77,10 @@ class StandingProcessor:
         ],
     )
     async def backlogs(self, connection: Connection, command: Command) -> None:
-        """30090: of every consumer group its backlog and the age of it.
+        """Report the size and age of every consumer group's backlog.
 
         Raises:
-            PermissionDeniedError: The user may see none.
+            PermissionDeniedError: The user may not see any consumer group.
         """
         context = self._context
         store, clock = context.store, context.clock
@@ -110,7 +111,7 @@ class StandingProcessor:
         needs=[on_group(SEE, "group"), checks("lists the topics that the user may use")],
     )
     def backlog(self, connection: Connection, command: Command) -> None:
-        """30091: where one group is in each queue, and who has what of it."""
+        """Report one consumer group's members, and its offset and leases in each queue."""
         group = command.header(BacklogHeader).group
         context = self._context
         stored = context.store.consumer_offsets(group)
@@ -139,10 +140,10 @@ class StandingProcessor:
         )
         connection.reply(command, body=encode_waiting(body))
 
-    # --- all groups -------------------------------------------------------------------------
+    # --- all consumer groups ----------------------------------------------------------------
 
     def _retries(self) -> Counter[str]:
-        """Returns how many failed messages of each group are due again, among the next timers."""
+        """Count each consumer group's scheduled redeliveries among the earliest timers."""
         found: Counter[str] = Counter()
         timers = self._context.store.timers.due(
             _ALL, count_max=TIMERS_SEEN_MAX, bytes_max=TIMERS_SEEN_BYTES_MAX
@@ -171,7 +172,7 @@ class StandingProcessor:
                 continue
             behind += backlog.messages
             for first in backlog.waiting:
-                given += in_hand(context, name, first, popped)
+                given += count_unacked(context, name, first, popped)
                 since_ms = self._backlogs.since_ms([first])
                 if since_ms and (not oldest[0] or since_ms < oldest[0]):
                     oldest = (since_ms, backlog.topic, first)
@@ -192,7 +193,7 @@ class StandingProcessor:
             dead_letters=max(0, high - low),
         )
 
-    # --- one group --------------------------------------------------------------------------
+    # --- one consumer group -----------------------------------------------------------------
 
     def _usable(self, command: Command, topics: Iterable[str]) -> list[TopicConfig]:
         context = self._context
@@ -211,9 +212,9 @@ class StandingProcessor:
         context = self._context
         low, high = context.store.queue_bounds(topic.topic_id, queue_id)
         at, _ = unread(context.store, topic, queue_id, offset)
-        place = QueueOf(group, topic.name, queue_id)
+        group_queue = QueueOf(group, topic.name, queue_id)
         row = queue_row(context.store.rows, queue_key(group, topic.topic_id, queue_id))
-        # Where somebody has moved the group, what was out comes anew.
+        # An offset reset invalidates the pop cursor; unacked messages are then redelivered.
         cursor = valid_cursor(row, -1 if offset is None else offset)
         given = context.statistics.place(group, topic.topic_id, queue_id) or 0
         return QueueBacklog(
@@ -223,24 +224,31 @@ class StandingProcessor:
             offset_max=high,
             offset=-1 if offset is None else offset,
             next_ms=self._reader.store_timestamp(topic.topic_id, queue_id, at) or 0,
-            moved_ms=context.activity.moved_ms(place),
+            moved_ms=context.activity.moved_ms(group_queue),
             given=max(given, cursor),
             is_popped=cursor >= 0,
-            out=self._out(place, topic, holders) if cursor >= 0 else [],
+            out=self._out(group_queue, topic, holders) if cursor >= 0 else [],
         )
 
-    def _out(self, place: QueueOf, topic: TopicConfig, holders: dict[bytes, str]) -> list[RunOut]:
-        """Returns what is popped of a queue."""
+    def _out(
+        self, group_queue: QueueOf, topic: TopicConfig, holders: dict[bytes, str]
+    ) -> list[RunOut]:
+        """Return the popped, unacked runs of a queue."""
         rows = self._context.store.rows
-        key = queue_key(place.group, topic.topic_id, place.queue_id)
+        key = queue_key(group_queue.group, topic.topic_id, group_queue.queue_id)
         return [
             shown
             for until_ms, run in runs_by_time(rows, key, RUNS_SHOWN_MAX)
-            if (shown := self._run(place, key, run, until_ms, holders)) is not None
+            if (shown := self._run(group_queue, key, run, until_ms, holders)) is not None
         ]
 
     def _run(
-        self, place: QueueOf, key: bytes, run: RunKey, until_ms: int, holders: dict[bytes, str]
+        self,
+        group_queue: QueueOf,
+        key: bytes,
+        run: RunKey,
+        until_ms: int,
+        holders: dict[bytes, str],
     ) -> RunOut | None:
         row = run_row(self._context.store.rows, key, run)
         if row is None:
@@ -256,10 +264,10 @@ class StandingProcessor:
             since_ms=run.pop_ms,
             until_ms=self._context.clock.wall_ms() + left_ms,
             deliveries=max(times for times, _ in row.tallies()),
-            client_id=holder or self._context.activity.holder(place, run),
+            client_id=holder or self._context.activity.holder(group_queue, run),
         )
 
     def _wall_ms(self, monotonic_ms: int) -> int:
-        """Returns the wall time of what the registry notes by the monotonic clock."""
+        """Convert a monotonic timestamp from the client registry to wall time."""
         clock = self._context.clock
         return clock.wall_ms() - (int(clock.monotonic() * 1000) - monotonic_ms)

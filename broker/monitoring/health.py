@@ -1,4 +1,4 @@
-"""Whether this replica is of use to its group right now, for whoever starts and stops replicas."""
+"""The readiness check of a replica, for orchestrators and rolling restarts."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ from typing import Protocol
 
 from broker.context import BrokerContext
 
-CATCH_UP_S = 1.0  # how long a question waits for the last entries
+CATCH_UP_S = 1.0  # how long a check waits for the replica to apply the latest entries
 _POLL_S = 0.01
 
 
 class LeaderQuestions(Protocol):
-    """What is asked of the leader; `broker.cluster.peer_status.PeerQuestions` is one."""
+    """Source of the leader's commit index, such as `cluster.peer_status.PeerStatusClient`."""
 
     async def commit_index(self, replica_id: str) -> int | None:
-        """Returns a leader's commit index; None if it does not respond or does not serve."""
+        """Return a leader's commit index, or None if it does not respond or is not serving."""
         ...
 
 
 class Health:
-    """Says what keeps this replica from being counted on."""
+    """The readiness check of this replica."""
 
     def __init__(self, context: BrokerContext, questions: LeaderQuestions) -> None:
         self._context = context
         self._questions = questions
 
     async def why_not_ready(self) -> str:
-        """Returns why this replica should not be relied on yet; "" if it may be.
+        """Return the reason why this replica is not ready, or "" if it is ready.
 
-        It may if its group has a leader, it votes, and it has applied all that the leader had
-        committed when this was asked. Whoever stops one replica after the other waits for that
-        before the next one: then a majority always has everything.
+        A replica is ready if its broker group has a leader, it is a voter, and it has applied every
+        entry that was committed when the check began. A rolling restart that waits for readiness
+        before stopping the next replica always leaves a majority with all entries.
         """
         context, raft = self._context, self._context.raft
         leader = raft.leader_id
@@ -41,13 +41,13 @@ class Health:
             return ""
         member = context.member
         if member is None or not member.is_voter:
-            return "does not vote yet: it is catching up"
+            return "not a voter yet: still catching up"
         if leader == context.config.replica_id:
-            return "leads, but does not serve at this moment"
+            return "is the leader, but is not serving at the moment"
         wanted = await self._questions.commit_index(leader)
         if wanted is None:
             address = context.address_of(leader)
-            return f"the leader {leader} does not answer at {address}, or does not serve"
+            return f"the leader {leader} does not respond at {address}, or is not serving"
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CATCH_UP_S
         while raft.applied_index < wanted:

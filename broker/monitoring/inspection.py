@@ -1,4 +1,7 @@
-"""Looking closely: 43, 303, 321, 328, 343, 345; ours: 30060 and 30061."""
+"""Handlers for diagnostic requests about queues, offsets, clients and messages.
+
+GET_SUBSCRIPTION_DIFFERENCES and LOCATE_MESSAGE are dledger extensions.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ UNITS_MAX = 1000
 
 
 class InspectionProcessor:
-    """Shows queues, offsets and members. Any replica answers from what it has applied."""
+    """Diagnostic handlers. Each replica responds from its own applied state."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
         self._context = context
@@ -61,7 +64,7 @@ class InspectionProcessor:
 
     @answers(Code.GET_ALL_CONSUMER_OFFSET, at=Place.HERE, needs=[on_cluster(GET)])
     def all_offsets(self, connection: Connection, command: Command) -> None:
-        """43: the offsets of all groups."""
+        """Report the committed offsets of all consumer groups."""
         store = self._context.store
         table: dict[tuple[str, str], dict[int, int]] = {}
         for group in store.groups_with_offsets():
@@ -73,7 +76,7 @@ class InspectionProcessor:
         Code.QUERY_CONSUME_TIME_SPAN, at=Place.HERE, needs=[on_group(SEE, "group"), on_topic(SEE)]
     )
     def time_spans(self, connection: Connection, command: Command) -> None:
-        """303: of each queue, when its oldest, newest and last consumed messages were stored."""
+        """Report the store times of each queue's oldest, newest and last consumed message."""
         header = command.header(ConsumeTimeSpanHeader)
         topic = self._topic(header.topic)
         store = self._context.store
@@ -105,7 +108,7 @@ class InspectionProcessor:
         needs=[on_topic(SEE), on_group(SEE, is_optional=True)],
     )
     def consume_queue(self, connection: Connection, command: Command) -> None:
-        """321: units of a queue, and whether a group's tags let each pass."""
+        """Report ConsumeQueue entries and whether each matches a group's tag filter."""
         header = command.header(QueryConsumeQueueHeader)
         topic = self._topic(header.topic)
         if not 0 <= header.queue_id < max(topic.read_queue_count, topic.write_queue_count):
@@ -127,7 +130,7 @@ class InspectionProcessor:
 
     @answers(Code.GET_ALL_PRODUCER_INFO, at=Place.HERE, needs=[on_cluster(GET)])
     def producers(self, connection: Connection, command: Command) -> None:
-        """328: all producers connected to this replica, by group."""
+        """List the producers connected to this replica, by producer group."""
         clients = self._context.clients
         groups = {
             group: connections_of(clients.producer_members(group))
@@ -138,7 +141,7 @@ class InspectionProcessor:
 
     @answers(Code.QUERY_TOPICS_BY_CONSUMER, at=Place.HERE, needs=[on_group(SEE, "group")])
     def topics_of_group(self, connection: Connection, command: Command) -> None:
-        """343: the topics that a group consumes or has offsets in."""
+        """List the topics that a consumer group subscribes to or has offsets in."""
         group = command.header(QueryTopicsOfGroupHeader).group
         topics = {topic for topic, _ in self._context.store.consumer_offsets(group)}
         online = self._context.clients.consumer_group(group)
@@ -153,7 +156,7 @@ class InspectionProcessor:
         needs=[on_group(SEE, "group"), on_topic(SEE)],
     )
     def subscription(self, connection: Connection, command: Command) -> None:
-        """345: what a group that is online wants of a topic."""
+        """Report an online consumer group's subscription to a topic."""
         header = command.header(QuerySubscriptionHeader)
         found = self._context.clients.subscription(header.group, header.topic)
         wanted = found if isinstance(found, SubscriptionData) else None
@@ -162,7 +165,7 @@ class InspectionProcessor:
 
     @answers(Code.GET_SUBSCRIPTION_DIFFERENCES, at=Place.HERE, needs=[on_group_or_cluster("group")])
     def differences(self, connection: Connection, command: Command) -> None:
-        """30060, ours: the groups whose members subscribe to different things."""
+        """List the consumer groups whose members have different subscriptions."""
         wanted = command.header(SubscriptionDifferencesHeader).group
         clients = self._context.clients
         groups = {
@@ -181,16 +184,16 @@ class InspectionProcessor:
         Code.LOCATE_MESSAGE, at=Place.HERE, needs=[checks("Sub or Get on the message's own topic")]
     )
     def locate(self, connection: Connection, command: Command) -> None:
-        """30061, ours: where the message at a physical offset lies in this replica's log.
+        """Report the Raft index, term and state of the message at a physical offset.
 
         Raises:
-            NotFoundError: This replica does not hold it, or has not applied it yet.
+            NotFoundError: This replica does not have the message or has not applied it yet.
         """
         offset = command.header(LocateMessageHeader).physical_offset
         data = self._reader.view(offset) if offset >= 0 else None
         place = self._context.log.locate(offset)
         if data is None or place is None:
-            raise NotFoundError(f"no message is known to begin at {offset}")
+            raise NotFoundError(f"no message starts at physical offset {offset} on this replica")
         self._context.require(command, of_topic(real_topic(data), SEE))
         index, term = place
         raft = self._context.raft

@@ -1,14 +1,11 @@
-"""Metrics for Prometheus: what is counted anyway, put into its text form when somebody asks.
+"""Prometheus metrics, rendered from the broker's existing counters on each scrape.
 
-Nothing is counted twice and nothing runs between two questions. The names are documented in
-`docs/configuration.md`; they are an interface, so do not change them.
+No work is done between scrapes. The metric names are a public interface, documented in
+`docs/configuration.md`; do not change them.
 
-Metrics of what a replica needs around it: memory, certificates, clocks, nameservers.
-
-The same figures by the names that dashboards for RocketMQ 5 use: `/metrics/rocketmq`.
-
-Apart from `/metrics`, so that nobody stores everything twice. Latencies come with and without their
-unit in the name: RocketMQ's documents leave it out, and its exporter adds it.
+`/metrics/rocketmq` has some of the same values under the names that RocketMQ 5 dashboards use. It
+is a separate page so that Prometheus does not store them twice. Its latency metric is exported with
+and without a unit suffix: RocketMQ's documentation omits the suffix, and its exporter adds it.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ from prometheus_client.registry import Collector
 
 from broker import names
 from broker.context import BrokerContext
-from broker.monitoring.backlogs import Backlog, Backlogs, in_hand
+from broker.monitoring.backlogs import Backlog, Backlogs, count_unacked
 from broker.replicated.pop_table import queue_rows
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import TIME_CLASSES_S, Counters, Flow, Statistics, Times
@@ -44,25 +41,27 @@ _MEMINFO: Final = Path("/proc/meminfo")
 
 
 def host_metrics(tls: TlsSection, counters: Counters, own_id: str) -> Iterator[Family]:
-    """Yields the metrics of one replica.
+    """Yield the metrics for memory, certificates, clock skew and nameserver registration.
 
     Args:
-        tls: Its files.
-        counters: What others have taken note of.
-        own_id: The replica's.
+        tls: The replica's certificate files.
+        counters: Source of the clock skews and registration states.
+        own_id: This replica's id.
     """
     host = _host_memory()
     days = days_left(tls)
-    yield _gauge("dledger_memory_bytes", "Memory of this process, without mapped files.", _own())
-    yield _gauge("dledger_host_memory_bytes", "Memory of this host.", host.get("MemTotal", 0))
+    yield _gauge(
+        "dledger_memory_bytes", ("Resident memory of this process, excluding mapped files."), _own()
+    )
+    yield _gauge("dledger_host_memory_bytes", "Total memory of this host.", host.get("MemTotal", 0))
     yield _gauge(
         "dledger_host_memory_available_bytes",
-        "Of it, what processes can still get.",
+        "Memory of this host that is available to processes.",
         host.get("MemAvailable", 0),
     )
     yield _gauge(
         "dledger_certificate_days_left",
-        "Days until this replica's certificate or authority ends; +Inf: it has none.",
+        "Days until this replica's certificate or CA expires; +Inf if it has none.",
         math.inf if days is None else days,
     )
     clocks = GaugeMetricFamily(
@@ -104,17 +103,17 @@ _NODE: Final = ("cluster", "node_type", "node_id")
 
 
 class RocketmqMetrics:
-    """Metrics of one replica, as RocketMQ's brokers name them."""
+    """Metrics of one replica under RocketMQ's metric names."""
 
     def __init__(self, cluster: str, node_id: str, statistics: Statistics) -> None:
         self._node = (cluster, "broker", node_id)
         self._statistics = statistics
 
     def collect(self, backlogs: Iterable[tuple[Backlog, float]]) -> Iterator[Metric]:
-        """Yields all of them.
+        """Yield all metric families.
 
         Args:
-            backlogs: Of groups, each with the age of its oldest message in seconds.
+            backlogs: Consumer backlogs, each with the age of its oldest message in seconds.
         """
         stored = [((topic, "normal"), flow) for topic, flow in self._statistics.topics()]
         fetched = [((topic, group), flow) for (group, topic), flow in self._statistics.groups()]
@@ -130,9 +129,11 @@ class RocketmqMetrics:
 
     def _consumers(self, backlogs: Iterable[tuple[Backlog, float]]) -> Iterator[Metric]:
         labels = (*_NODE, "topic", "consumer_group", "is_retry")
-        lag = GaugeMetricFamily("rocketmq_consumer_lag_messages", "Not consumed.", labels=labels)
+        lag = GaugeMetricFamily(
+            "rocketmq_consumer_lag_messages", "Unconsumed messages.", labels=labels
+        )
         latencies = [
-            GaugeMetricFamily(name, "Age of the oldest of these, in ms.", labels=labels)
+            GaugeMetricFamily(name, "Age of the oldest unconsumed message, in ms.", labels=labels)
             for name in (
                 "rocketmq_consumer_lag_latency",
                 "rocketmq_consumer_lag_latency_milliseconds",
@@ -150,7 +151,7 @@ class RocketmqMetrics:
     def _dead_letters(self) -> Metric:
         family = CounterMetricFamily(
             "rocketmq_send_to_dlq_messages",
-            "Messages given up by a group.",
+            "Messages dead-lettered by a consumer group.",
             labels=(*_NODE, "topic", "consumer_group"),
         )
         for topic, flow in self._statistics.topics():
@@ -167,7 +168,7 @@ class RocketmqMetrics:
         *,
         is_bytes: bool,
     ) -> Metric:
-        text = "Bytes of bodies." if is_bytes else "Messages."
+        text = "Bytes of message bodies." if is_bytes else "Messages."
         family = CounterMetricFamily(name, text, labels=(*_NODE, *labels))
         for values, flow in flows:
             amount = flow.bytes.amount if is_bytes else flow.messages.amount
@@ -175,11 +176,11 @@ class RocketmqMetrics:
         return family
 
 
-# Groups and topics whose lag is shown; beyond, the scrape would cost more than it tells.
+# Limit on the group-topic pairs whose lag is exported, which bounds the cost of a scrape.
 LAGS_MAX = 2000
-# Samples made in one go, in a few milliseconds: a leader that is busy for longer is thought dead.
+# Samples per loop iteration: a few ms of work. A leader that blocks for long is voted out.
 SAMPLES_AT_ONCE = 200
-AGES_AT_ONCE = 20  # each with a read for every queue
+AGES_AT_ONCE = 20  # each costs a read per queue
 Item = TypeVar("Item")
 Family = Metric
 
@@ -194,18 +195,18 @@ class BrokerMetrics(Collector):
         )
 
     def pieces(self) -> Iterator[bytes]:
-        """Yields everything in Prometheus' text form, piece by piece."""
+        """Yield all metrics in the Prometheus text format, in chunks."""
         self._context.raft.apply_answered()
         name = ""
         for family in self.collect():
             text = generate_latest(_Only(family))
-            if family.name == name:  # goes on: its name and type have been said
+            if family.name == name:  # same family as the previous chunk: omit HELP and TYPE
                 text = text.split(b"\n", 2)[2]
             name = family.name
             yield text
 
     def rocketmq_pieces(self) -> Iterator[bytes]:
-        """Yields some of it by the names that dashboards for RocketMQ 5 use."""
+        """Yield the metrics under RocketMQ 5 names, in chunks."""
         self._context.raft.apply_answered()
         config, statistics = self._context.config, self._context.statistics
         metrics = RocketmqMetrics(config.cluster_name, config.replica_id, statistics)
@@ -220,7 +221,7 @@ class BrokerMetrics(Collector):
         self._backlogs.forget([each for backlog, _ in found for each in backlog.waiting])
 
     def collect(self) -> Iterator[Family]:
-        """Yields all metrics as they are now; one with many samples in several parts."""
+        """Yield the current metric families. A large family is split into several parts."""
         yield self._info()
         yield from self._traffic()
         yield from self._raft()
@@ -229,11 +230,11 @@ class BrokerMetrics(Collector):
         yield from host_metrics(config.tls, self._context.counters, config.replica_id)
         yield from self._consumers()
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------
 
     def _info(self) -> Family:
         config = self._context.config
-        info = InfoMetricFamily("dledger_broker", "Which replica this is.")
+        info = InfoMetricFamily("dledger_broker", "Identity of this replica.")
         info.add_metric(
             [],
             {
@@ -250,11 +251,13 @@ class BrokerMetrics(Collector):
         fetched = [([topic, group], flow) for (group, topic), flow in statistics.groups()]
         returned = [([topic, group], flow) for (group, topic), flow in statistics.returned_flows()]
         for part in _parts(stored):
-            yield _messages("dledger_messages_stored", "Messages acknowledged.", ["topic"], part)
+            yield _messages(
+                "dledger_messages_stored", "Messages stored and acknowledged.", ["topic"], part
+            )
         for part in _parts(stored):
             yield _bytes(
                 "dledger_bytes_stored",
-                "Bytes of the requests' bodies that brought them.",
+                "Request body bytes of the stored messages.",
                 ["topic"],
                 part,
             )
@@ -264,7 +267,9 @@ class BrokerMetrics(Collector):
                 "dledger_messages_fetched", "Messages delivered by pulls and pops.", labels, part
             )
         for part in _parts(fetched):
-            yield _bytes("dledger_bytes_fetched", "Bytes delivered.", labels, part)
+            yield _bytes(
+                "dledger_bytes_fetched", "Bytes delivered by pulls and pops.", labels, part
+            )
         for part in _parts(returned):
             yield _messages(
                 "dledger_messages_returned",
@@ -279,7 +284,10 @@ class BrokerMetrics(Collector):
         )
         yield _counter(
             "dledger_statistics_untracked",
-            "Requests counted only in the totals, beyond 10,000 topics or pairs with a group.",
+            (
+                "Requests counted only in the totals because 10,000 topics or "
+                "topic-group pairs are already tracked."
+            ),
             statistics.untracked,
         )
         yield _histogram(
@@ -292,27 +300,31 @@ class BrokerMetrics(Collector):
         raft, log = self._context.raft, self._context.log
         yield _gauge("dledger_is_leader", "1 on the leader.", int(raft.role is Role.LEADER))
         yield _gauge(
-            "dledger_is_serving", "1 if this replica leads and is ready.", int(raft.is_serving)
+            "dledger_is_serving",
+            "1 if this replica is the leader and is serving.",
+            int(raft.is_serving),
         )
         yield _gauge("dledger_raft_term", "Raft term.", raft.term)
         yield _gauge(
             "dledger_commit_index",
-            "Newest log entry that is known to be committed.",
+            "Index of the last log entry known to be committed.",
             raft.commit_index,
         )
         yield _gauge(
-            "dledger_applied_index", "Newest log entry that is applied here.", raft.applied_index
+            "dledger_applied_index",
+            "Index of the last log entry applied on this replica.",
+            raft.applied_index,
         )
         yield _gauge(
             "dledger_durable_index",
-            'Newest log entry that is synced here, with `flush = "async"` written.',
+            'Index of the last log entry synced here (written, with `flush = "async"`).',
             raft.durable_index,
         )
-        yield _gauge("dledger_pending_bytes", "Bytes that wait for a majority.", raft.pending_bytes)
-        yield _gauge("dledger_log_bytes", "Size of the log's entries.", log.size_bytes)
+        yield _gauge("dledger_pending_bytes", "Bytes of uncommitted entries.", raft.pending_bytes)
+        yield _gauge("dledger_log_bytes", "Total size of the log entries.", log.size_bytes)
         behind = GaugeMetricFamily(
             "dledger_follower_entries_behind",
-            "On the leader: entries that a follower is behind.",
+            "On the leader: number of entries by which a follower lags.",
             labels=["replica"],
         )
         for replica_id, progress in sorted(raft.peer_progress().items()):
@@ -327,47 +339,50 @@ class BrokerMetrics(Collector):
         counters, guard = context.counters, context.clients.guard_counts
         yield _gauge(
             "dledger_disk_full",
-            "1 while the disk here, or on the leader too many others, have no room for writes.",
+            (
+                "1 while this replica's disk is full; on the leader also while too many "
+                "followers' disks are full."
+            ),
             context.gate.is_disk_full,
         )
         yield _gauge(
             "dledger_disk_free_bytes",
-            "Free space on the disk with the data.",
+            "Free space on the data disk.",
             context.gate.free_bytes,
         )
-        yield _gauge("dledger_parked_pulls", "Pulls that wait for messages.", polls.parked_count)
+        yield _gauge("dledger_parked_pulls", "Pulls waiting for messages.", polls.parked_count)
         yield _gauge(
             "dledger_members",
-            "Members of all groups that are connected to this replica.",
+            "Producer and consumer group members connected to this replica.",
             clients.member_count,
         )
         yield _gauge("dledger_topics", "Topics.", len(context.store.topics))
         yield _gauge(
-            "dledger_timers", "Messages that wait for their time.", context.store.timers.count()
+            "dledger_timers", "Delayed messages awaiting delivery.", context.store.timers.count()
         )
         yield _gauge("dledger_groups", "Consumer groups.", len(context.store.groups))
         yield _counter("dledger_forwarded", "Requests forwarded to the leader.", counters.forwarded)
         yield _counter(
             "dledger_deduplicated",
-            "Repeated messages that were not stored again.",
+            "Duplicate messages that were not stored again.",
             counters.deduplicated,
         )
         yield _counter(
-            "dledger_quota_refusals", "Requests refused by quotas.", context.quotas.refused
+            "dledger_quota_refusals", "Requests rejected by quotas.", context.quotas.refused
         )
         yield _gauge(
             "dledger_subscription_differences",
-            "Consumer groups whose members subscribe differently.",
+            "Consumer groups whose members have different subscriptions.",
             len(context.clients.differences()),
         )
         yield _counter(
             "dledger_subscription_refusals",
-            "Members refused because their subscription differs.",
+            "Consumers rejected because their subscription differs from their group's.",
             guard.refused,
         )
 
     def _consumers(self) -> Iterator[Family]:
-        """The leader's view: followers would say the same, later."""
+        """Yield the consumer metrics. Only the leader exports lag, since followers trail it."""
         found: list[Backlog] = []
         yield _lags([])
         if self._context.raft.is_serving:
@@ -379,13 +394,13 @@ class BrokerMetrics(Collector):
         yield from self._ages(found)
         yield from self._in_hand(found)
         yield from self._dead_letters(found)
-        # From 0 on, or the first loss would be no increase.
+        # Start each series at 0, or Prometheus would not see the first loss as an increase.
         deleted = dict.fromkeys(((each.topic, each.group) for each in found), 0)
         deleted |= self._context.counters.unread_deleted
         for part in _parts(sorted(deleted.items())):
             family = CounterMetricFamily(
                 "dledger_unread_deleted",
-                "Messages that retention deleted before a group had read them.",
+                "Messages that retention deleted before a consumer group read them.",
                 labels=["topic", "group"],
             )
             for place, count in part:
@@ -393,11 +408,11 @@ class BrokerMetrics(Collector):
             yield family
 
     def _ages(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
-        """For how long the first message waits that a group has not consumed; 0: none does."""
+        """Yield the age of each backlog's oldest message; 0 for an empty backlog."""
         for part in _parts(backlogs, AGES_AT_ONCE):
             family = GaugeMetricFamily(
                 "dledger_consumer_oldest_unconsumed_seconds",
-                "On the leader: age of the oldest message that a group has not consumed.",
+                "On the leader: age of a consumer group's oldest unconsumed message.",
                 labels=["topic", "group"],
             )
             for backlog in part:
@@ -406,16 +421,21 @@ class BrokerMetrics(Collector):
         self._backlogs.forget([each for backlog in backlogs for each in backlog.waiting])
 
     def _in_hand(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
-        """What members work on, or have fetched to work on."""
+        """Yield the counts of messages that consumers are processing or have prefetched."""
         popped = queue_rows(self._context.store.rows) if backlogs else {}
         for part in _parts(backlogs):
             family = GaugeMetricFamily(
                 "dledger_consumer_in_hand_messages",
-                "On the leader: messages given out, from the first that is not finished.",
+                (
+                    "On the leader: messages delivered to a consumer group, counted from "
+                    "the first unacked one."
+                ),
                 labels=["topic", "group"],
             )
             for each in part:
-                count = sum(in_hand(self._context, each.group, w, popped) for w in each.waiting)
+                count = sum(
+                    count_unacked(self._context, each.group, w, popped) for w in each.waiting
+                )
                 family.add_metric([each.topic, each.group], count)
             yield family
 
@@ -424,7 +444,7 @@ class BrokerMetrics(Collector):
         return max(0, self._context.clock.wall_ms() - since_ms) / 1000 if since_ms else 0.0
 
     def _dead_letters(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
-        """Of each consumer group, also of those that have none."""
+        """Yield each consumer group's dead-letter count, including counts of 0."""
         store = self._context.store
         held = dict.fromkeys((each.group for each in backlogs), 0)
         topics = store.topics if self._context.raft.is_serving else {}
@@ -439,7 +459,7 @@ class BrokerMetrics(Collector):
         for part in _parts(sorted(held.items())):
             family = GaugeMetricFamily(
                 "dledger_dead_letters",
-                "On the leader: messages that a group has given up and that are still there.",
+                "On the leader: messages in a consumer group's dead-letter queue.",
                 labels=["group"],
             )
             for group, count in part:
@@ -448,7 +468,7 @@ class BrokerMetrics(Collector):
 
 
 class _Only(Collector):
-    """A collector of one family."""
+    """A collector for a single metric family."""
 
     def __init__(self, family: Family) -> None:
         self._family = family
@@ -458,7 +478,7 @@ class _Only(Collector):
 
 
 def _parts(items: Sequence[Item], count: int = SAMPLES_AT_ONCE) -> Iterator[Sequence[Item]]:
-    """Cuts what may be long; what is empty stays one part."""
+    """Split `items` into chunks of `count`. An empty sequence yields one empty chunk."""
     for start in range(0, max(1, len(items)), count):
         yield items[start : start + count]
 
@@ -466,7 +486,7 @@ def _parts(items: Sequence[Item], count: int = SAMPLES_AT_ONCE) -> Iterator[Sequ
 def _lags(backlogs: Iterable[Backlog]) -> Family:
     family = GaugeMetricFamily(
         "dledger_consumer_lag_messages",
-        "On the leader: messages that a group has not consumed.",
+        "On the leader: messages that a consumer group has not consumed.",
         labels=["topic", "group"],
     )
     for backlog in backlogs:

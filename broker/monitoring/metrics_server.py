@@ -1,13 +1,13 @@
-"""A minimal HTTP listener on the broker's own loop, for those who watch it.
+"""A minimal HTTP server for metrics and health checks, on the broker's event loop.
 
-    GET /metrics    for Prometheus; may take a token and a client's certificate
-    GET /metrics/rocketmq    the same by the names of RocketMQ 5
-    GET /live       200 as long as the event loop turns
-    GET /ready      200 if the replica can be counted on, else 503 and why not
+    GET /metrics           Prometheus metrics; may require a token and a client certificate
+    GET /metrics/rocketmq  metrics under RocketMQ 5 names
+    GET /live              200 while the event loop runs
+    GET /ready             200 if the replica is ready, otherwise 503 and the reason
 
-A server from a library would bring threads or a framework for what is one answer. Requests are
-bounded in size, time and number, and the connection closes after the answer. The text is made in
-pieces, between which the broker goes on.
+An HTTP library would add threads or a framework for very little. Requests are limited in size,
+duration and number, and each connection closes after one response. Metrics are rendered in chunks,
+so the broker keeps serving during a scrape.
 """
 
 from __future__ import annotations
@@ -35,38 +35,38 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 async def always_ready() -> str:
-    """For a server of which nothing is known but its metrics."""
+    """Report readiness unconditionally."""
     return ""
 
 
 class Watchers:
-    """Who may read metrics, which name all topics and groups. Health is for everybody."""
+    """Access control for metrics, which reveal topic and group names. Health is public."""
 
     def __init__(self, token_file: Path | None = None, *, needs_certificate: bool = False) -> None:
-        """Takes what is asked for.
+        """Set the required credentials.
 
         Args:
-            token_file: Holds the token of `Authorization: Bearer TOKEN`.
-            needs_certificate: Whether who speaks TLS has to show a certificate.
+            token_file: The file with the token for `Authorization: Bearer TOKEN`.
+            needs_certificate: Whether TLS clients must present a certificate.
 
         Raises:
-            ConfigError: The file cannot be used.
+            ConfigError: The token file cannot be used.
         """
         self._token = None if token_file is None else TokenFile(token_file)
         self._needs_certificate = needs_certificate
 
     def lacks(self, head: bytes, writer: asyncio.StreamWriter) -> str:
-        """Returns what a request for metrics lacks to be answered; "" if nothing.
+        """Return the name of a required credential that a request lacks, or "".
 
         Args:
-            head: Its first line and headers.
-            writer: Of its connection.
+            head: The request line and headers.
+            writer: The request's connection.
         """
         is_tls = writer.get_extra_info("ssl_object") is not None
         if self._needs_certificate and is_tls and not writer.get_extra_info("peercert"):
-            return "a client's certificate"
+            return "a client certificate"
         if self._token is not None and not self._token.is_shown(_header(head, b"authorization")):
-            return "the token"
+            return "a valid bearer token"
         return ""
 
 
@@ -74,10 +74,10 @@ EVERYBODY: Final = Watchers()
 
 
 def watchers_of(config: BrokerConfig) -> Watchers:
-    """Returns who may read a replica's metrics.
+    """Return the access control for a replica's metrics.
 
     Raises:
-        ConfigError: The file with the token cannot be used.
+        ConfigError: The token file cannot be used.
     """
     needs_certificate = config.tls.client_certificates == "required"
     if config.metrics_token_file is None and not needs_certificate:
@@ -86,7 +86,7 @@ def watchers_of(config: BrokerConfig) -> Watchers:
 
 
 class MetricsServer:
-    """Serves the metrics and the state of health. Nothing is listened to before `start`."""
+    """The HTTP server for metrics and health checks."""
 
     def __init__(
         self,
@@ -95,13 +95,13 @@ class MetricsServer:
         watchers: Watchers = EVERYBODY,
         rocketmq_pieces: Callable[[], Iterable[bytes]] = tuple,
     ) -> None:
-        """Prepares serving.
+        """Create the server without binding the port.
 
         Args:
-            pieces: Makes the metrics' text, anew for each answer.
-            why_not_ready: Returns "" if the replica can be counted on.
-            watchers: Who may read metrics.
-            rocketmq_pieces: As `pieces`, by the names of RocketMQ.
+            pieces: Renders the metrics in chunks; called for each scrape.
+            why_not_ready: Returns "" if the replica is ready, otherwise the reason.
+            watchers: Access control for the metrics.
+            rocketmq_pieces: Like `pieces`, for `/metrics/rocketmq`.
         """
         self._pages = {b"/metrics": pieces, b"/metrics/rocketmq": rocketmq_pieces}
         self._watchers = watchers
@@ -112,16 +112,16 @@ class MetricsServer:
 
     @property
     def port(self) -> int:
-        """The port that was bound; 0 before."""
+        """The bound port; 0 if the server is not listening."""
         return self._server.sockets[0].getsockname()[1] if self._server else 0
 
     async def start(self, host: str, port: int, entrance: Entrance | None = None) -> None:
-        """Listens.
+        """Start listening.
 
         Args:
-            host: Address to bind.
-            port: Port to bind; 0 takes a free one.
-            entrance: What connections go through first; None: they speak plain text.
+            host: The address to bind.
+            port: The port to bind; 0 selects a free port.
+            entrance: The acceptor for new connections; None for plain text only.
 
         Raises:
             ConfigError: The address cannot be bound, or a certificate cannot be used.
@@ -145,7 +145,7 @@ class MetricsServer:
             raise ConfigError("metrics_port", port, f"cannot listen: {error}") from error
 
     async def stop(self) -> None:
-        """Listens no more, and breaks off the answers under way."""
+        """Stop listening and abort the requests in flight."""
         if self._server is not None:
             await close_listener(self._server)
             self._server = None
@@ -160,7 +160,7 @@ class MetricsServer:
         if len(self._open) >= CONNECTIONS_MAX:
             writer.close()
             return
-        # Not left to asyncio, which keeps such tasks to itself: `stop` has to end them.
+        # Create the task here: `stop` must wait for it, and asyncio does not expose its own.
         task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
         self._open[task] = writer
         task.add_done_callback(self._open.pop)
@@ -170,8 +170,8 @@ class MetricsServer:
             async with asyncio.timeout(REQUEST_S):
                 await self._answer(reader, writer)
         except (OSError, TimeoutError, EOFError, asyncio.LimitOverrunError) as error:
-            logger.debug("metrics not served: %s", error)
-            writer.transport.abort()  # otherwise it would wait for a peer that does not read
+            logger.debug("metrics request failed: %s", error)
+            writer.transport.abort()  # close() would wait for a peer that is not reading
         finally:
             writer.close()
 
@@ -182,7 +182,7 @@ class MetricsServer:
         if method not in (b"GET", b"HEAD"):
             status, body = "405 Method Not Allowed", b"only GET\n"
         elif path in self._pages and (lacking := self._watchers.lacks(head, writer)):
-            status, body = "401 Unauthorized", f"metrics take {lacking}\n".encode()
+            status, body = "401 Unauthorized", f"metrics require {lacking}\n".encode()
         elif path in self._pages:
             status, body = "200 OK", await self._text(self._pages[path])
         elif path == b"/live":
@@ -203,7 +203,7 @@ class MetricsServer:
         writer.write("\r\n".join((*lines, "", "")).encode())
         if method != b"HEAD":
             writer.write(body)
-        writer.transport.set_write_buffer_limits(high=0)  # to be drained is to be taken whole
+        writer.transport.set_write_buffer_limits(high=0)  # drain() waits for an empty buffer
         await writer.drain()
 
     async def _text(self, make: Callable[[], Iterable[bytes]]) -> bytes:
@@ -215,7 +215,7 @@ class MetricsServer:
 
 
 def _header(head: bytes, name: bytes) -> str:
-    """Returns the value of a request's header, empty if it has none, or several."""
+    """Return the value of a request header, or "" if it is missing or repeated."""
     lines = [line.partition(b":") for line in head.split(b"\r\n")[1:]]
     found = [value for key, _, value in lines if key.strip().lower() == name]
     return found[0].decode("latin-1").strip() if len(found) == 1 else ""

@@ -1,4 +1,4 @@
-"""Messages that nobody can consume yet: 30092 (timers) and 30093 (open transactions), ours."""
+"""Handlers for LIST_TIMERS and LIST_HALVES (dledger extensions)."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from store.state.timer_table import Timer
 SHOWN_MAX: Final = 1000
 LOOKED_AT_MAX: Final = 5000
 LOOKED_AT_BYTES_MAX: Final = 8 * 1024 * 1024
-STEP: Final = 50  # messages decoded in one turn of the event loop
+STEP: Final = 50  # messages decoded per loop iteration
 _ALL: Final = 1 << 62
 
 T = TypeVar("T")
 
 
 class WaitingProcessor:
-    """Shows what waits for its time, or for the end of its transaction. Leader only."""
+    """Handlers that list delayed messages and half messages. Leader only."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
@@ -46,7 +46,7 @@ class WaitingProcessor:
         needs=[checks("Sub or Get on the topic; without one lists those that the user may see")],
     )
     async def timers(self, connection: Connection, command: Command) -> None:
-        """LIST_TIMERS: delayed messages, the first due first.
+        """List delayed messages in order of delivery time.
 
         The count of all timers requires Get on the cluster. Other users get the count of the
         matching timers that they may see.
@@ -69,7 +69,7 @@ class WaitingProcessor:
         for part in _parts(candidates):
             for timer in part:
                 if named not in timer.stored:
-                    continue  # without decoding it
+                    continue  # cheap filter that avoids decoding
                 info = _timer(timer)
                 if header.topic not in ("", info.topic):
                     continue
@@ -96,7 +96,7 @@ class WaitingProcessor:
         ],
     )
     async def halves(self, connection: Connection, command: Command) -> None:
-        """30093: open transactions, the oldest first."""
+        """List the half messages of open transactions, oldest first."""
         rows = self._context.store.rows
         opened = halves_before(rows, _ALL, limit=SHOWN_MAX + 1)
         found: list[HalfInfo] = []
@@ -115,10 +115,10 @@ class WaitingProcessor:
             try:
                 stored = self._context.log.read(half.physical_offset, half.size_bytes)
             except OffsetOutOfRangeError:
-                return None  # it ended meanwhile
+                return None  # the transaction has ended in the meantime
         message = decode_stored(stored, decompress=False)
         named = message.properties
-        # Times are of the group clock; how long ago is what counts.
+        # Convert the stored times from the group clock to wall time.
         clock = self._context.clock
         skew_ms = clock.wall_ms() - self._context.group_clock.now_ms()
         return HalfInfo(

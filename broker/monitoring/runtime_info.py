@@ -1,9 +1,7 @@
-"""What the broker says about itself: 28.
+"""Handler for GET_BROKER_RUNTIME_INFO.
 
-What RocketMQ's exporter, dashboard and `mqadmin` want to know of a broker beside its rates.
-
-They parse each of these values and fail where one is missing. What stands for a thing that does not
-exist here, such as queues of thread pools, is 0.
+RocketMQ's exporter, dashboard and `mqadmin` parse these values and fail if one is missing. Values
+without an equivalent in dledger, such as thread pool queue sizes, are 0.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ from dledger.remoting.server import Connection
 from dledger.tls.expiry import days_left
 from dledger.version import VERSION
 
-# Upper ends of the classes that tools know, in milliseconds, and how these are called.
+# Upper bounds (ms) and labels of the latency buckets that RocketMQ's tools expect.
 _CLASSES_MS: Final = (0, 10, 50, 100, 200, 500, 1000, 2000, 3000, 4000, 5000, 10_000)
 _CLASS_NAMES: Final = (
     "<=0ms", "0~10ms", "10~50ms", "50~100ms", "100~200ms", "200~500ms", "500ms~1s",
@@ -54,10 +52,10 @@ _NOTHING_LIKE_IT: Mapping[str, int] = MappingProxyType(
 
 
 def status_for_tools(context: BrokerContext) -> dict[str, object]:
-    """Returns the values by the names that the tools use."""
+    """Return the storage and latency values that RocketMQ's tools require."""
     log, statistics = context.log, context.statistics
     total_bytes, used_bytes, free_bytes = _disk(context)
-    # Log and state lie on one disk. What the system keeps back on it is neither used nor free.
+    # Log and state share one disk. Reserved blocks count as neither used nor free.
     used_ratio = round(used_bytes / max(used_bytes + free_bytes, 1), 4)
     unsynced_bytes = (
         0 if context.raft.durable_index >= log.last_index else context.raft.pending_bytes
@@ -80,7 +78,7 @@ def status_for_tools(context: BrokerContext) -> dict[str, object]:
 
 
 def readable_bytes(count: int) -> str:
-    """Returns a size as the tools parse it: `512 B`, `1.5 KiB`."""
+    """Format a size as RocketMQ's tools parse it: `512 B`, `1.5 KiB`."""
     if count < 1024:
         return f"{count} B"
     size, unit = float(count), 0
@@ -91,7 +89,7 @@ def readable_bytes(count: int) -> str:
 
 
 def distribution(times: Times) -> str:
-    """Returns how many sends took how long, in the tools' classes."""
+    """Format the send latency histogram with RocketMQ's buckets."""
     counts = [0] * len(_CLASS_NAMES)
     for bound_s, count in zip((*TIME_CLASSES_S, float("inf")), times.counts, strict=True):
         counts[bisect_left(_CLASSES_MS, bound_s * 1000)] += count
@@ -99,7 +97,7 @@ def distribution(times: Times) -> str:
 
 
 def longest_ms(times: Times) -> int:
-    """Returns the end of the class in which the longest time lies."""
+    """Return the upper bound of the highest non-empty latency bucket, in ms."""
     reached = [
         bound_s for bound_s, count in zip(TIME_CLASSES_S, times.counts, strict=False) if count
     ]
@@ -109,7 +107,7 @@ def longest_ms(times: Times) -> int:
 
 
 def _disk(context: BrokerContext) -> tuple[int, int, int]:
-    """Returns the size of the data's disk, and how much of it is used and free, in bytes."""
+    """Return the total, used and free bytes of the data disk."""
     try:
         return shutil.disk_usage(context.config.data_directory)
     except OSError:
@@ -118,7 +116,7 @@ def _disk(context: BrokerContext) -> tuple[int, int, int]:
 
 
 def _earliest_ms(context: BrokerContext) -> int:
-    """Returns when the first message in the log was stored; -1 if none is near its beginning."""
+    """Return the store time of the log's first message; -1 if its first entries have none."""
     log = context.log
     for entry in log.read_entries(log.first_index, _ENTRIES_LOOKED_AT, 1024 * 1024):
         messages = messages_of(entry.body)
@@ -131,14 +129,14 @@ _WINDOWS_S = (10, 60, 600)
 
 
 class InfoProcessor:
-    """Describes this replica. Any replica answers for itself."""
+    """Handler for GET_BROKER_RUNTIME_INFO. Each replica describes itself."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
     @answers(Code.GET_BROKER_RUNTIME_INFO, at=Place.HERE, needs=[on_cluster(GET)])
     def runtime_info(self, connection: Connection, command: Command) -> None:
-        """28: a table of texts: the keys mqadmin reads, and ours about the replica."""
+        """Respond with a table of strings: RocketMQ's keys and dledger's replica state."""
         connection.reply(command, body=encode_kv_table(self._table()))
 
     def _table(self) -> dict[str, str]:
@@ -218,7 +216,7 @@ class InfoProcessor:
         return {
             "putTps": rates(put),
             "getTransferredTps": transferred,
-            # As releases before 5.0 spell it.
+            # The spelling of RocketMQ releases before 5.0.
             "getTransferedTps": transferred,
             "getFoundTps": transferred,
             "getMissTps": rates(statistics.missed.messages),
