@@ -1,4 +1,4 @@
-"""A cluster that asks who somebody is: users, rules, signatures and logins on real sockets."""
+"""Tests of the broker's users, ACL rules, signatures and logins over sockets."""
 
 import asyncio
 import functools
@@ -29,7 +29,7 @@ SECRET = "a secret of ann"
 
 
 def on_a_loop(test):
-    """Runs a coroutine function as a test."""
+    """Wrap a coroutine function as a synchronous test."""
 
     @functools.wraps(test)
     def run(*args, **fixtures):
@@ -39,7 +39,7 @@ def on_a_loop(test):
 
 
 class SigningClient(TestClient):
-    """Signs each request, as RocketMQ's clients do."""
+    """A client that signs each request, as RocketMQ's clients do."""
 
     __test__ = False
 
@@ -66,7 +66,7 @@ async def log_in(client, name, secret):
 
 
 class Cluster:
-    """A broker with credentials, and its own user's client."""
+    """A broker with access control, an anonymous client and a client for the cluster user."""
 
     def __init__(self, directory, **access):
         self.credentials = make_credentials("root")
@@ -110,7 +110,7 @@ class Cluster:
 
 
 @on_a_loop
-async def test_only_known_users_may_do_what_they_may(tmp_path, caplog):
+async def test_requests_need_a_known_user_with_permission(tmp_path, caplog):
     caplog.set_level(logging.INFO, "dledger.audit")
     async with Cluster(tmp_path) as cluster:
         await cluster.root.create_topic("orders")
@@ -137,8 +137,8 @@ async def test_only_known_users_may_do_what_they_may(tmp_path, caplog):
 
 
 @on_a_loop
-async def test_each_of_many_sends_in_one_read_is_checked(tmp_path):
-    """As official clients write them: those that may pass take the short way."""
+async def test_each_pipelined_send_is_authorized(tmp_path):
+    """Sends are encoded as by RocketMQ's clients. The authorized ones take the fast path."""
     async with Cluster(tmp_path) as cluster:
         for topic in ("orders", "other"):
             await cluster.root.create_topic(topic)
@@ -178,7 +178,7 @@ async def test_each_of_many_sends_in_one_read_is_checked(tmp_path):
 
 
 @on_a_loop
-async def test_rocketmqs_tools_tell_each_replica_the_same(tmp_path):
+async def test_user_changes_are_idempotent_for_rocketmqs_tools(tmp_path):
     async with Cluster(tmp_path) as cluster:
         user = {"username": "ann", "password": SECRET, "userType": "Normal"}
         rule = {"subject": "User:ann", "resource": "Topic:t"}
@@ -193,13 +193,13 @@ async def test_rocketmqs_tools_tell_each_replica_the_same(tmp_path):
         for code, fields in ((Code.AUTH_DELETE_ACL, rule), (Code.AUTH_DELETE_USER, name)):
             for _ in range(2):
                 await cluster.admin(code, **fields, **told)
-            assert (await cluster.root.call(code, fields)).code != 0  # ours tells it once
+            assert (await cluster.root.call(code, fields)).code != 0  # an error for our client
         answer = await cluster.root.call(Code.AUTH_DELETE_USER, {"username": "root", **told})
         assert answer.code == ResponseCode.NO_PERMISSION
 
 
 @on_a_loop
-async def test_a_login_holds_for_a_connection_until_the_user_is_locked_out(tmp_path):
+async def test_a_login_lasts_until_the_user_is_disabled(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.root.create_topic("orders")
         await cluster.create_user()
@@ -210,7 +210,7 @@ async def test_a_login_holds_for_a_connection_until_the_user_is_locked_out(tmp_p
         assert (await log_in(client, "ann", SECRET)).code == 0
         assert (await client.send("orders", b"x")).code == 0
         await cluster.grant(("Topic:other", "Pub"))
-        assert (await client.send("orders", b"x")).code == 0  # the same user, with another rule
+        assert (await client.send("orders", b"x")).code == 0  # a rule change keeps the login
         await cluster.admin(Code.AUTH_UPDATE_USER, {"userStatus": "disable"}, username="ann")
         for _ in range(2):
             refused = await client.send("orders", b"x")
@@ -219,7 +219,7 @@ async def test_a_login_holds_for_a_connection_until_the_user_is_locked_out(tmp_p
 
 
 @on_a_loop
-async def test_who_waits_for_messages_gets_none_once_he_is_locked_out(tmp_path):
+async def test_a_long_poll_returns_nothing_after_its_user_is_disabled(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.root.create_topic("orders")
         await cluster.create_user()
@@ -236,7 +236,7 @@ async def test_who_waits_for_messages_gets_none_once_he_is_locked_out(tmp_path):
 
 
 @on_a_loop
-async def test_a_login_answers_a_number_once(tmp_path):
+async def test_a_login_nonce_is_single_use(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.create_user()
         client = cluster.stranger
@@ -247,7 +247,7 @@ async def test_a_login_answers_a_number_once(tmp_path):
 
 
 @on_a_loop
-async def test_a_secret_of_before_counts_for_a_while(tmp_path):
+async def test_the_previous_secret_is_valid_during_the_grace_period(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.root.create_topic("orders")
         await cluster.create_user()
@@ -257,7 +257,7 @@ async def test_a_secret_of_before_counts_for_a_while(tmp_path):
         await cluster.admin(Code.AUTH_UPDATE_USER, change, username="ann", graceMs="600000")
         assert (await old.send("orders", b"x")).code == 0
         assert (await new.send("orders", b"x")).code == 0
-        # Made again, by somebody who had no answer.
+        # A retry after a lost response keeps the previous secret valid.
         await cluster.admin(Code.AUTH_UPDATE_USER, change, username="ann", graceMs="600000")
         assert (await old.send("orders", b"x")).code == 0
         assert (await new.send("orders", b"x")).code == 0
@@ -267,7 +267,7 @@ async def test_a_secret_of_before_counts_for_a_while(tmp_path):
 
 
 @on_a_loop
-async def test_a_login_ends_with_its_secret(tmp_path):
+async def test_a_login_expires_with_its_secret(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.root.create_topic("orders")
         await cluster.create_user()
@@ -285,7 +285,7 @@ async def test_a_login_ends_with_its_secret(tmp_path):
 
 
 @on_a_loop
-async def test_only_servers_say_where_a_message_comes_from(tmp_path):
+async def test_only_servers_may_set_the_born_host(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.root.create_topic("orders")
         await cluster.create_user()
@@ -304,7 +304,7 @@ async def test_only_servers_say_where_a_message_comes_from(tmp_path):
 
 
 @on_a_loop
-async def test_what_holds_messages_of_all_topics_takes_the_right_to_all(tmp_path):
+async def test_a_topic_with_messages_of_all_topics_needs_permission_on_all(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.create_user()
         ann, place = cluster.signing("ann", SECRET), "TRANS_CHECK_MAX_TIME_TOPIC"
@@ -315,7 +315,7 @@ async def test_what_holds_messages_of_all_topics_takes_the_right_to_all(tmp_path
 
 
 @on_a_loop
-async def test_what_would_be_refused_is_only_reported(tmp_path, caplog):
+async def test_report_only_logs_denials_and_allows_the_requests(tmp_path, caplog):
     caplog.set_level(logging.INFO, "dledger.audit")
     async with Cluster(tmp_path, report_only=True) as cluster:
         await cluster.root.create_topic("orders")
@@ -337,7 +337,7 @@ async def test_what_would_be_refused_is_only_reported(tmp_path, caplog):
 
 
 @on_a_loop
-async def test_nobody_makes_himself_more_than_he_is(tmp_path):
+async def test_a_user_cannot_escalate_privileges(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.create_user()
         await cluster.create_user("bob", "a secret of bob", userType="Super")
@@ -402,7 +402,7 @@ async def test_users_and_rules_are_shown_without_secrets(tmp_path):
     ],
 )
 @on_a_loop
-async def test_what_makes_no_sense_is_refused(tmp_path, code, fields, body):
+async def test_invalid_user_and_acl_requests_are_rejected(tmp_path, code, fields, body):
     async with Cluster(tmp_path) as cluster:
         answer = await cluster.root.call(code, fields, json.dumps(body).encode())
         assert answer.code != 0
@@ -411,7 +411,7 @@ async def test_what_makes_no_sense_is_refused(tmp_path, code, fields, body):
 
 
 @on_a_loop
-async def test_without_credentials_nobody_is_asked(tmp_path):
+async def test_without_credentials_authentication_is_disabled(tmp_path):
     async with single_broker(tmp_path) as (_, client):
         await client.create_topic("orders")
         assert (await client.call(Code.AUTHENTICATE)).ext.get("nonce") is None
@@ -422,7 +422,7 @@ async def test_without_credentials_nobody_is_asked(tmp_path):
 
 
 @on_a_loop
-async def test_users_are_known_after_a_restart(tmp_path):
+async def test_users_survive_a_restart(tmp_path):
     async with Cluster(tmp_path) as cluster:
         await cluster.create_user()
         credentials = cluster.credentials

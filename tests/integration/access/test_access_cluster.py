@@ -1,4 +1,4 @@
-"""Processes that ask who everybody is: replicas, nameserver, clients; a secret that changes."""
+"""Tests of access control and secret rotation across broker and nameserver processes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cluster(tmp_path: Path, monkeypatch):
     own = tmp_path / "credentials.toml"
     write_credentials(own, make_credentials())
     monkeypatch.setenv("DLEDGER_NAMESERVER__CREDENTIALS", str(own))
-    monkeypatch.setenv("DLEDGER_CREDENTIALS", str(own))  # the harness is the cluster's own user
+    monkeypatch.setenv("DLEDGER_CREDENTIALS", str(own))  # the harness acts as the cluster user
     spec = ClusterSpec(port_base=free_port_base(8), settings={"access": {"credentials": str(own)}})
     with LocalCluster(tmp_path / "data", spec) as made:
         with Admin(nameserver=made.nameserver) as admin:
@@ -38,7 +38,7 @@ def cluster(tmp_path: Path, monkeypatch):
 
 
 def ask(address: str, code: Code, body: object = None, **fields: str):
-    """Asks as the user of the environment."""
+    """Send a request with the credentials from the environment and assert success."""
     from dledger.client.credentials import client_credentials
 
     async def main():
@@ -54,7 +54,7 @@ def ask(address: str, code: Code, body: object = None, **fields: str):
 
 
 def test_a_secret_changes_under_load_and_no_send_fails(cluster):
-    """Through the whole cluster: routes, a follower that hands on, the leader."""
+    """The requests pass through the nameserver, a forwarding follower and the leader."""
     leader = wait_leader(cluster)
     address = address_of(cluster, followers(cluster, leader)[0])
     ask(address, Code.AUTH_CREATE_USER, {"password": OLD}, username="ann")
@@ -104,8 +104,8 @@ def test_a_secret_changes_under_load_and_no_send_fails(cluster):
         assert sum(map(consumer.offset_max, consumer.queues("t"))) >= len(sent)
 
 
-def test_a_program_that_runs_takes_the_new_secret_from_its_file(cluster, tmp_path, monkeypatch):
-    """Before and after: the file is exchanged first, so the new secret is refused for a moment."""
+def test_a_running_client_reloads_its_secret_from_the_file(cluster, tmp_path, monkeypatch):
+    """The file is replaced first, so the new secret is briefly rejected."""
     address = address_of(cluster, wait_leader(cluster))
     ask(address, Code.AUTH_CREATE_USER, {"password": OLD}, username="ann")
     rules = [{"resource": "Topic:t", "actions": ["Pub"]}]
@@ -138,7 +138,7 @@ def test_a_program_that_runs_takes_the_new_secret_from_its_file(cluster, tmp_pat
         cluster.wait(lambda _: sends(producer), 60)
 
 
-def test_a_nameserver_takes_changes_from_the_clusters_own_user_only(cluster):
+def test_a_nameserver_accepts_changes_only_from_the_cluster_user(cluster):
     [place] = cluster.layout.nameservers
 
     async def main():
@@ -154,7 +154,7 @@ def test_a_nameserver_takes_changes_from_the_clusters_own_user_only(cluster):
     ask(place.address, Code.PUT_KV_CONFIG, namespace="n", key="k", value="v")
 
 
-def test_a_super_user_deletes_topics_though_nameservers_do_not_know_him(cluster):
+def test_a_super_user_unknown_to_nameservers_can_delete_topics(cluster):
     address = address_of(cluster, wait_leader(cluster))
     ask(address, Code.AUTH_CREATE_USER, {"password": OLD, "userType": "Super"}, username="boss")
     with Admin(nameserver=cluster.nameserver, access_key="boss", secret_key=OLD) as admin:

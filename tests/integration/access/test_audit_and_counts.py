@@ -1,4 +1,4 @@
-"""Interventions are in the audit log, and counts cover only the user's own topics."""
+"""Tests that message actions are audited and that counts cover only permitted topics."""
 
 import asyncio
 import re
@@ -28,7 +28,7 @@ def rights(tmp_path_factory):
 
 
 @pytest.mark.parametrize("is_cluster_user", [False, True])
-def test_each_intervention_is_audited_under_its_name(rights, is_cluster_user):
+def test_each_message_action_is_audited_under_its_name(rights, is_cluster_user):
     who = rights.own if is_cluster_user else rights.known["ann"]
     group = f"shop-{who['access_key']}"
     with Producer("p", **who) as producer:

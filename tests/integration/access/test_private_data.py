@@ -1,4 +1,4 @@
-"""What a cluster leaves on a disk is for its own user, whatever the umask, also from before."""
+"""Tests that a cluster's new and existing files are private to their owner under any umask."""
 
 import contextlib
 import os
@@ -37,14 +37,14 @@ def run(mask: int, *command: object, nameserver: str = "", home: Path, stdin: by
 def open_to_others(directory: Path) -> list[str]:
     found = []
     for path in (directory, *directory.rglob("*")):
-        with contextlib.suppress(FileNotFoundError):  # the servers are at work
+        with contextlib.suppress(FileNotFoundError):  # running servers delete files
             if (mode := path.stat().st_mode) & 0o077:
                 found.append(f"{path.relative_to(directory)} {mode & 0o777:o}")
     return sorted(found)
 
 
 @pytest.mark.parametrize("mask", [0o000, 0o077])
-def test_nobody_else_reads_what_a_cluster_writes(tmp_path: Path, mask: int) -> None:
+def test_cluster_files_are_accessible_only_to_their_owner(tmp_path: Path, mask: int) -> None:
     home, data, backup = tmp_path / "home", tmp_path / "x" / "data", tmp_path / "backup"
     home.mkdir(mode=0o700)
     ports = str(free_port_base(4))
@@ -64,7 +64,7 @@ def test_nobody_else_reads_what_a_cluster_writes(tmp_path: Path, mask: int) -> N
         run(mask, "-m", "cli", "down", "--data", data, home=home)
 
 
-def test_data_of_before_is_closed_and_its_folder_stays_with_its_group(tmp_path: Path) -> None:
+def test_existing_data_is_made_private_but_top_folders_keep_group_access(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with LocalCluster(data, ClusterSpec(replicas=1, port_base=free_port_base(4))) as cluster:
         cluster.wait(lambda status: status.is_serving)

@@ -1,4 +1,4 @@
-"""Certificates, their authority and a secret change while programs send and receive."""
+"""Test of rotating certificates, the CA and a secret while clients send and receive."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.certificates import Certificates
 from tests.support.ports import free_port_base
 
 ROOT = Path(__file__).resolve().parents[3]
-# A shop: one producer that stays, others that come with a connection of their own each, a consumer.
+# The client program: a long-lived producer, a series of short-lived ones, and a consumer.
 PROGRAM = """
 import json, sys, threading, time
 from dledger import ConsumeFrom, Message, Producer, PushConsumer
@@ -75,7 +75,7 @@ print(json.dumps({"sent": len(sent), "missing": len(set(sent) - got), "failures"
 
 
 class Shop:
-    """A cluster with TLS and users, and the files that its programs know."""
+    """The certificate and credentials files of a cluster with TLS and users."""
 
     def __init__(self, directory: Path) -> None:
         self.old = Certificates(directory / "old", "old")
@@ -89,7 +89,7 @@ class Shop:
         write_credentials(self.user, first)
 
     async def open(self, nameserver: str) -> None:
-        """Makes topic and user."""
+        """Create the topic and the user."""
         async with AsyncAdmin(nameserver=nameserver) as admin:
             await admin.create_topic("orders", queue_count=2)
             users, user = admin.users(), read_credentials(self.user)
@@ -101,7 +101,7 @@ class Shop:
             await users.grant("shop", rules)
 
     def environment(self, credentials: Path) -> dict[str, str]:
-        """Of a program."""
+        """Return the environment for a client process."""
         named = {"DLEDGER_CREDENTIALS": str(credentials), "DLEDGER_TLS_CA": str(self.ca)}
         return {**os.environ, **named, "PYTHONPATH": str(ROOT)}
 
@@ -113,14 +113,14 @@ def shop(tmp_path, monkeypatch):
     for name, value in tls.items():
         monkeypatch.setenv(f"DLEDGER_NAMESERVER__TLS__{name.upper()}", value)
     monkeypatch.setenv("DLEDGER_NAMESERVER__CREDENTIALS", str(made.own))
-    # The harness is the cluster's own user.
+    # The harness acts as the cluster user.
     monkeypatch.setenv("DLEDGER_CREDENTIALS", str(made.own))
     monkeypatch.setenv("DLEDGER_TLS_CA", str(made.ca))
     return made
 
 
-def test_all_that_proves_who_somebody_is_changes_and_no_send_fails(shop, tmp_path):
-    """As docs/security.md says. Open connections stay, so a replica is restarted at each step."""
+def test_rotating_certificates_ca_and_secret_fails_no_send(shop, tmp_path):
+    """Follow docs/security.md. Each step restarts a replica to force new connections."""
     settings = {
         "tls": {"mode": "enforcing", "certificate": str(shop.certificate), "ca": str(shop.ca)},
         "access": {"credentials": str(shop.own)},
@@ -157,7 +157,8 @@ def test_all_that_proves_who_somebody_is_changes_and_no_send_fails(shop, tmp_pat
             shop.ca.write_bytes(shop.old.ca.read_bytes() + shop.new.ca.read_bytes())
             restart(0)
             pem = shop.new.file().read_bytes()
-            shop.certificate.write_bytes(pem[: len(pem) // 2])  # seen by somebody half written
+            # a server may read this partial file
+            shop.certificate.write_bytes(pem[: len(pem) // 2])
             shop.certificate.write_bytes(pem)
             restart(1)
             shop.ca.write_bytes(shop.new.ca.read_bytes())

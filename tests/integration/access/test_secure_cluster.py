@@ -1,4 +1,4 @@
-"""A cluster that was made with --secure: TLS everywhere, and the command line finds its way."""
+"""Test of a cluster created with --secure: TLS on all ports and CLI access without options."""
 
 import os
 import re
@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_a_secure_plan_needs_nothing_more_to_be_used(tmp_path):
+def test_a_secure_plan_works_without_further_configuration(tmp_path):
     number = os.getpid()
     host = f"127.{200 + number % 50}.{number // 50 % 250}.1"
     environment = {
@@ -42,7 +42,7 @@ def test_a_secure_plan_needs_nothing_more_to_be_used(tmp_path):
     assert (folder / "host.pem").stat().st_mode & 0o077 == 0
     assert (folder / "cluster.toml").stat().st_mode & 0o077 == 0
     assert not (folder / "ca.key").exists()
-    # As if the folder's content lay in this host's /etc/dledger.
+    # Use the folder in place of this host's /etc/dledger.
     plan = tmp_path / "dledger.toml"
     assert (folder / "dledger.toml").read_text() == plan.read_text()
     plan.write_text(plan.read_text().replace("/etc/dledger", str(folder)))

@@ -1,4 +1,4 @@
-"""A user learns nothing of other teams and changes nothing of theirs, whatever he asks."""
+"""Tests that no broker request lets a user read or change another team's resources."""
 
 import pytest
 
@@ -19,7 +19,7 @@ async def test_no_request_reaches_another_team(tmp_path):
         assert await walk_requests(teams, every_answer()) == []
 
 
-async def test_no_call_reaches_another_team(tmp_path):
+async def test_no_grpc_call_reaches_another_team(tmp_path):
     async with (
         two_teams(tmp_path) as teams,
         connected(address_of(teams.broker), client_id="ben") as client,
@@ -28,7 +28,7 @@ async def test_no_call_reaches_another_team(tmp_path):
         assert await walk_calls(teams, client, sorted(every_call())) == []
 
 
-async def test_a_producer_of_the_same_group_is_not_asked_about_another_teams_transaction(tmp_path):
+async def test_transaction_checks_skip_another_teams_producer_in_the_group(tmp_path):
     quick = {"immunity_s": 0.1, "check_interval_s": 0.1}
     async with two_teams(tmp_path, transactions=quick) as teams:
 
@@ -45,7 +45,7 @@ async def test_a_producer_of_the_same_group_is_not_asked_about_another_teams_tra
      ("require", Code.END_TRANSACTION), ("_decide", Code.GET_TOPIC_STATS_INFO),
      ("check_reply", Code.SEND_REPLY_MESSAGE), ("may", Code.AUTH_LIST_USER)],
 )  # fmt: skip
-async def test_the_walk_finds_a_check_that_is_missing(tmp_path, monkeypatch, hole, code):
+async def test_the_walk_detects_a_missing_permission_check(tmp_path, monkeypatch, hole, code):
     async with two_teams(tmp_path) as teams:
         monkeypatch.setattr(authorizer.Guard, hole, lambda *_args, **_more: True)
         variants = ("their names", "his names, their places")

@@ -1,6 +1,6 @@
-"""Two teams and a user who only reads, at three replicas, with our own clients.
+"""Tests of isolation between two teams and a read-only user, using the Python clients.
 
-`interop/teams.py` does the same with RocketMQ's.
+The cluster has three replicas. `interop/teams.py` runs the same scenario with RocketMQ's clients.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from tests.support.waiting import wait_until
 
 BODY, KEY = b"what only bills may read", "bill-1"
 QUEUE = MessageQueue("bills", "broker-a", 0)
-# Nobody is asked before its producer has left, also on a machine that stands still for a moment.
+# Long enough that a producer closes before its first transaction check, even on a slow machine.
 QUESTIONS = {"immunity_s": 3.0, "check_interval_s": 0.5}
 
 
@@ -57,7 +57,7 @@ def orders(rights):
 
 @pytest.fixture(scope="module")
 def bills(rights):
-    """A team with a topic, a group that has read, a dead letter, and a message that waits."""
+    """Create a team with a topic, a committed offset, a stored and a delayed message."""
     user = rights.user("bills", *everything("bills"))
     with Admin(**user) as admin, Producer("bills-p", **user) as producer:
         admin.create_topic("bills", queue_count=1)
@@ -69,12 +69,12 @@ def bills(rights):
 
 
 def named(user):
-    """What clients take of a user."""
+    """Return the user's client connection arguments."""
     return {name: user[name] for name in ("nameserver", "access_key", "secret_key")}
 
 
 def state(rights):
-    """What `bills` has, as the administrator sees it."""
+    """Return the topic and consumer group state of `bills`, as seen by the cluster user."""
     with Admin(**rights.own) as admin:
         return (
             admin.topic("bills"),
@@ -97,7 +97,7 @@ def answering(consumer, producer, seen):
     return thread
 
 
-def test_a_team_does_all_its_work_and_nothing_is_refused(rights, orders):
+def test_a_team_can_use_all_features_on_its_own_resources(rights, orders):
     seen, traced = [], ProducerConfig(trace=True)
     once = PushConsumerConfig(reconsume_max=0, trace=True)
     with (
@@ -145,8 +145,8 @@ def test_a_team_does_all_its_work_and_nothing_is_refused(rights, orders):
     assert rights.refusals("orders") == []
 
 
-def test_a_transaction_is_its_own_teams(rights, orders, bills):
-    """Both have producers of the same name: only one is asked, and shown the message."""
+def test_transaction_checks_go_only_to_the_owning_team(rights, orders, bills):
+    """Both teams use the same producer group name, but only the owner sees the message."""
     shown = {"orders": [], "bills": []}
 
     @contextlib.contextmanager
@@ -156,14 +156,14 @@ def test_a_transaction_is_its_own_teams(rights, orders, bills):
             return TransactionState.COMMIT
 
         with TransactionProducer("makers", checker=check, **named(user)) as producer:
-            # A producer is known to the brokers to which it has sent.
+            # A producer registers with a broker by sending to it.
             producer.send(Message(f"{team}-t", b"done"), lambda *_: TransactionState.COMMIT)
             yield producer
 
     with makers("orders", orders):
         with makers("bills", bills) as producer:
             producer.prepare(Message("bills-t", BODY))
-        time.sleep(4.5)  # several questions could come, and none may
+        time.sleep(4.5)  # several check intervals, in which no check may arrive
         assert shown == {"orders": [], "bills": []}
         with makers("bills", bills):
             wait_until(lambda: shown["bills"])
@@ -171,7 +171,7 @@ def test_a_transaction_is_its_own_teams(rights, orders, bills):
 
 
 def sends(user):
-    """What writes to the topic of `bills`."""
+    """Yield operations that write to the `bills` topic."""
     with Producer("p", **user) as producer:
         yield lambda: producer.send(Message("bills", b"x"))
         yield lambda: producer.send(Message("bills", b"x"), shard_key="x")
@@ -189,7 +189,7 @@ def received(user, group, *topics):
 
 
 def reads(user, group, sent):
-    """What reads the topic of `bills`, in a group of the reader's."""
+    """Yield operations that read the `bills` topic in the given consumer group."""
     with PullConsumer(group, **user, consume_from="earliest") as consumer:
         yield lambda: consumer.pull(QUEUE, timeout_s=60)
         yield lambda: [consumer.offset_max(QUEUE)]
@@ -205,7 +205,7 @@ def reads(user, group, sent):
 
 
 def changes(user, bills):
-    """What changes something of `bills`, or shows what only the team may see."""
+    """Yield operations that change resources of `bills` or read its private state."""
     with Admin(**user) as admin, Producer("p", **user) as producer:
         yield lambda: producer.recall(bills["waits"])
         yield lambda: admin.create_topic("bills", queue_count=5)
@@ -222,7 +222,7 @@ def changes(user, bills):
 
 
 def listed(user):
-    """The names in lists of everything, as far as the user sees them."""
+    """Return the names of the consumer groups and topics that the user can list."""
     names = set()
     with Admin(**user) as admin:
         for ask in (admin.groups, admin.describe_topics):
@@ -232,7 +232,7 @@ def listed(user):
 
 
 def refused(attempts):
-    """Tries everything; returns how many were refused, and what was not."""
+    """Run all attempts; return the number denied and the outcomes of the others."""
     count, passed = 0, []
     for number, attempt in enumerate(attempts):
         try:
@@ -253,17 +253,17 @@ def test_nothing_of_another_team_is_read_counted_or_changed(rights, orders, bill
     assert not [name for name in listed(orders) if "bills" in name]
     assert state(rights) == before
     with Producer("p", **named(bills)) as producer:
-        producer.recall(bills["waits"])  # it still waited
+        producer.recall(bills["waits"])  # the message was still pending
 
 
-def test_who_receives_from_two_topics_hears_that_one_is_forbidden(orders, bills):
+def test_receiving_from_two_topics_fails_if_one_is_denied(orders, bills):
     with Admin(**orders) as admin:
         admin.create_topic("orders-quiet")
     with pytest.raises(PermissionDeniedError, match="Topic:bills"):
         received(orders, "orders-both", "orders-quiet", "bills")
 
 
-def test_who_only_reads_reads_both_and_changes_nothing(rights, orders, bills):
+def test_a_read_only_user_can_read_but_not_write(rights, orders, bills):
     rules = (("Topic:orders*", "Sub"), ("Topic:bills*", "Sub"), ("Group:audit*", "Sub"))
     audit = rights.user("audit", *rules)
     before = state(rights)
@@ -274,8 +274,8 @@ def test_who_only_reads_reads_both_and_changes_nothing(rights, orders, bills):
     assert state(rights) == before
 
 
-def test_followers_know_the_teams_too(rights, orders, bills):
-    """Each replica is asked itself, and hands on for whom it asks the leader."""
+def test_followers_enforce_permissions(rights, orders, bills):
+    """Send to each replica directly. Followers pass the principal on to the leader."""
     place = {"topic": "bills", "queueId": 0}
     offset = int(bills["sent"].offset_message_id[16:], 16)
     asked = (
@@ -306,7 +306,7 @@ def test_followers_know_the_teams_too(rights, orders, bills):
 
 
 class Asking(RemotingClient):
-    """Logs in as a user."""
+    """A remoting client that logs in with the given credentials."""
 
     def __init__(self, who):
         super().__init__(credentials=lambda: who)

@@ -1,4 +1,4 @@
-"""A running cluster gets users, as docs/security.md tells it, and no program notices."""
+"""Test of enabling access control without client errors, as described in docs/security.md."""
 
 import contextlib
 import itertools
@@ -25,7 +25,7 @@ LOGGER = logging.getLogger("dledger.audit")
 
 
 class Shop:
-    """Programs that send to `orders` and read it, each with credentials of its own or none."""
+    """Client threads that send to and read from `orders`, with or without credentials."""
 
     def __init__(self, nameserver):
         self.nameserver = nameserver
@@ -60,7 +60,7 @@ class Shop:
         return end
 
     def sends(self, **who):
-        """Begins to send; returns what ends it."""
+        """Start a sending thread and return a function that stops it."""
         return self._while(self._send, who)
 
     def reads(self, **who):
@@ -99,7 +99,7 @@ class Shop:
 
 
 def restart_all(cluster, access):
-    """Restarts each replica with other settings, one after the other, the leader last."""
+    """Restart the replicas one at a time with new access settings, the leader last."""
     leader = cluster.leader()
     for name in sorted(cluster.replicas(), key=lambda name: name == leader):
         cluster.stop(name)
@@ -111,7 +111,7 @@ def restart_all(cluster, access):
 
 @contextlib.contextmanager
 def audit_log(path):
-    """Has the audit log go to a file, as a server's own process does."""
+    """Write the audit log to a file, as a server process does."""
     handler = logging.FileHandler(path)
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     level = LOGGER.level
@@ -125,7 +125,7 @@ def audit_log(path):
         handler.close()
 
 
-def test_users_are_introduced_while_programs_run(tmp_path, monkeypatch, capsys):
+def test_access_control_is_enabled_while_clients_run(tmp_path, monkeypatch, capsys):
     own, shops = tmp_path / "own.toml", tmp_path / "shop.toml"
     log = tmp_path / "dledger-data" / "broker-a-0" / "audit.log"
     log.parent.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Offsets, groups, topics, queries and heartbeats against one real replica."""
+"""Tests of a single broker's offset, topic, consumer group, query and heartbeat requests."""
 
 import asyncio
 
@@ -46,7 +46,7 @@ async def stored_offset(client, group, topic, queue_id, **more):
 async def test_consumer_offsets_are_stored_and_may_go_back(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t")
-        # The beginning of a young queue counts as "still in memory" does at RocketMQ.
+        # As in RocketMQ while a queue's first message is in memory, the default offset is 0.
         assert await stored_offset(client, "g", "t", 0) == 0
         assert await stored_offset(client, "g", "t", 0, setZeroIfNotFound="false") == 22
         assert (await commit(client, "g", "t", 0, 7)).code == 0
@@ -55,7 +55,7 @@ async def test_consumer_offsets_are_stored_and_may_go_back(tmp_path):
         assert await stored_offset(client, "g", "t", 0) == 3
 
 
-async def test_many_commits_become_few_entries(tmp_path):
+async def test_offset_commits_are_batched_into_few_entries(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         await commit(client, "g", "t", 0, 1)
@@ -71,7 +71,7 @@ async def test_many_commits_become_few_entries(tmp_path):
         ]
 
 
-async def test_oneway_and_pull_commits_arrive(tmp_path):
+async def test_offsets_in_oneway_commits_and_pulls_are_stored(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t")
         await commit(client, "g", "t", 1, 0)
@@ -100,14 +100,14 @@ async def test_oneway_and_pull_commits_arrive(tmp_path):
         (("bad group", "t", 0, 1), ResponseCode.INVALID_PARAMETER),
     ],
 )
-async def test_bad_commits_are_refused(tmp_path, arguments, code):
+async def test_invalid_commits_are_rejected(tmp_path, arguments, code):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t")
         answer = await commit(client, *arguments)
         assert (answer.code, answer.ext["dlOutcome"]) == (code, "refused")
 
 
-async def test_groups_are_not_created_when_that_is_switched_off(tmp_path):
+async def test_groups_are_not_created_when_auto_creation_is_off(tmp_path):
     async with single_broker(tmp_path, auto_create_groups=False) as (broker, client):
         await client.create_topic("t")
         assert (await commit(client, "g", "t", 0, 1)).code == 26
@@ -120,7 +120,7 @@ async def test_groups_are_not_created_when_that_is_switched_off(tmp_path):
         assert (await commit(client, "g", "t", 0, 1)).code == 0
 
 
-async def test_queue_offsets_by_end_and_by_time(tmp_path):
+async def test_queue_offsets_are_queried_by_bound_and_by_timestamp(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
 
@@ -188,7 +188,7 @@ async def test_messages_are_found_by_offset_and_key(tmp_path):
         assert await query("") == 29
 
 
-async def test_a_body_that_looks_like_a_message_is_not_one(tmp_path):
+async def test_a_message_embedded_in_a_body_cannot_be_viewed_by_offset(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         first = await client.send("t", b"original")
         stored = (await client.pull("t")).body
@@ -224,7 +224,7 @@ async def test_topics_are_created_changed_described_and_deleted(tmp_path):
         gone = await client.call(RequestCode.GET_TOPIC_CONFIG, {"topic": "t"})
         assert gone.code == ResponseCode.TOPIC_NOT_EXIST
         assert (await client.pull("t")).code == ResponseCode.TOPIC_NOT_EXIST
-        # A topic of the same name begins anew.
+        # A re-created topic starts at offset 0.
         sent = await client.send("t", b"new")
         assert sent.ext["queueOffset"] == "0"
 
@@ -243,7 +243,7 @@ async def test_topics_are_created_changed_described_and_deleted(tmp_path):
         {"attributes": "+=x"},
     ],
 )
-async def test_bad_topics_are_refused(tmp_path, fields):
+async def test_invalid_topics_are_rejected(tmp_path, fields):
     async with single_broker(tmp_path) as (_broker, client):
         ext = {
             "topic": "t",
@@ -320,7 +320,7 @@ def test_rocketmqs_tools_change_only_the_attributes_they_name(tmp_path):
     asyncio.run(run())
 
 
-async def test_heartbeats_register_members_and_tell_the_others(tmp_path):
+async def test_heartbeats_register_members_and_notify_the_group(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         answer = await client.heartbeat("c1", "g", {"t": "a"}, producers=["p"])
@@ -373,7 +373,7 @@ async def test_pulls_use_the_subscription_of_the_heartbeat(tmp_path):
         assert newer.code == ResponseCode.SUBSCRIPTION_NOT_LATEST
         other = await client.pull("SELF_TEST_TOPIC", sys_flag=0)
         assert other.code == ResponseCode.SUBSCRIPTION_NOT_EXIST
-        # Java 5.x is ahead of its own heartbeat for up to 30 s, and looks at tags itself.
+        # A Java 5.x pull can precede its heartbeat by 30 s. That client filters tags itself.
         header = PullMessageHeader(
             consumer_group="g",
             topic="t",
@@ -397,7 +397,7 @@ async def test_pulls_use_the_subscription_of_the_heartbeat(tmp_path):
     "body",
     [b"", b"{}", b"[]", b'{"clientID":""}', b'{"clientID":"c","producerDataSet":[{}]}', b"\xff"],
 )
-async def test_bad_heartbeats_are_refused(tmp_path, body):
+async def test_invalid_heartbeats_are_rejected(tmp_path, body):
     async with single_broker(tmp_path) as (broker, client):
         answer = await client.call(RequestCode.HEART_BEAT, None, body)
         assert answer.code != 0
@@ -405,7 +405,7 @@ async def test_bad_heartbeats_are_refused(tmp_path, body):
         assert broker._parts.context.clients.statistics().member_count == 0
 
 
-async def test_subscriptions_are_checked_by_language(tmp_path):
+async def test_check_client_config_validates_the_expression_type(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         for kind, code in (("TAG", 0), ("XPATH", 1)):
             body = msgspec.json.encode(
@@ -415,7 +415,7 @@ async def test_subscriptions_are_checked_by_language(tmp_path):
             assert answer.code == code
 
 
-async def test_the_broker_describes_itself(tmp_path):
+async def test_the_broker_reports_runtime_info_and_settings(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.send("t", b"x")
         info = await client.call(RequestCode.GET_BROKER_RUNTIME_INFO)

@@ -1,4 +1,4 @@
-"""What admin tools and dashboards ask, on the wire: one request of each code, and its refusals."""
+"""Tests of the broker requests that admin tools and dashboards send, and their errors."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 
 async def filled(client, topic="t", count=5, group="g"):
-    """A topic with messages in queue 0, of which a group has consumed three."""
+    """Create a topic, send messages to queue 0 and commit offset 3 for the group."""
     await client.create_topic(topic, queues=2)
     for number in range(count):
         answer = await client.send(
@@ -60,13 +60,13 @@ async def test_runtime_info_has_rates_and_totals(tmp_path):
         assert found["msgGetTotalTodayNow"] == "5"
         assert len(found["putTps"].split()) == 3
         assert float(found["putTps"].split()[0]) > 0
-        # mqadmin before 5.0 asks by this name and fails without it.
+        # mqadmin before 5.0 reads this misspelled key and fails without it.
         assert found["getTransferedTps"] == found["getTransferredTps"]
         assert float(found["getTotalTps"].split()[2]) > 0
 
 
-def test_runtime_info_has_what_the_exporter_parses(tmp_path):
-    """It gives up a broker at the first key that is missing."""
+def test_runtime_info_has_all_keys_that_the_exporter_parses(tmp_path):
+    """RocketMQ's exporter skips a broker if any key is missing."""
     numbers = """
         msgPutTotalTodayNow sendThreadPoolQueueHeadWaitTimeMills msgGetTotalTodayNow bootTimestamp
         queryThreadPoolQueueHeadWaitTimeMills queryThreadPoolQueueSize msgPutTotalYesterdayMorning
@@ -89,7 +89,7 @@ def test_runtime_info_has_what_the_exporter_parses(tmp_path):
             assert before_ms <= values["earliestMessageTimeStamp"] <= now_ms
             assert (values["putMessageTimesTotal"], values["putMessageSizeTotal"]) == (5, 500)
             usage = shutil.disk_usage(tmp_path)
-            used = approx(usage.used / (usage.used + usage.free), abs=0.02)  # as `df` says it
+            used = approx(usage.used / (usage.used + usage.free), abs=0.02)  # as in `df`
             for name in ("consumeQueueDiskRatio", "commitLogDiskRatio"):
                 assert float(found[name]) == used
             assert float(found["remainHowManyDataToFlush"].split(" ")[0]) >= 0
@@ -118,7 +118,7 @@ def test_runtime_info_has_what_the_exporter_parses(tmp_path):
         ("BROKER_GET_NUMS", "DefaultCluster", 5),
     ],
 )
-async def test_statistics_by_name(tmp_path, name, key, total):
+async def test_statistics_are_queried_by_name(tmp_path, name, key, total):
     async with single_broker(tmp_path) as (_broker, client):
         await filled(client)
         ext = {"statsName": name, "statsKey": key}
@@ -145,7 +145,7 @@ async def test_an_unknown_statistic_is_an_error(tmp_path):
             assert "not exist" in answer.remark
 
 
-async def test_rates_of_topics_and_groups(tmp_path):
+async def test_topic_and_consume_stats_report_rates_and_offsets(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await filled(client)
         answer = await client.call(RequestCode.GET_TOPIC_STATS_INFO, {"topic": "t"})
@@ -164,7 +164,7 @@ async def test_rates_of_topics_and_groups(tmp_path):
         assert body["brokerAddr"] == client.address
 
 
-def test_what_a_group_has_left_is_no_lag_any_more(tmp_path):
+def test_consume_stats_omit_topics_that_a_group_unsubscribed_from(tmp_path):
     async def lags(client, topic=""):
         ext = {"consumerGroup": "g", "topic": topic}
         answer = await client.call(RequestCode.GET_CONSUME_STATS, ext)
@@ -183,7 +183,7 @@ def test_what_a_group_has_left_is_no_lag_any_more(tmp_path):
     asyncio.run(run())
 
 
-async def test_looking_into_queues(tmp_path):
+async def test_time_spans_and_consume_queue_entries_are_reported(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await filled(client)
         answer = await client.call(
@@ -206,7 +206,7 @@ async def test_looking_into_queues(tmp_path):
         assert (await client.call(RequestCode.QUERY_CONSUME_TIME_SPAN, ext)).code == 17
 
 
-async def test_who_consumes_what(tmp_path):
+async def test_subscriptions_producers_and_offsets_are_listed(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await filled(client)
         await client.heartbeat("c1", "g", {"other": "a || b"}, producers=["p1", "p2"])
@@ -223,7 +223,7 @@ async def test_who_consumes_what(tmp_path):
         assert parse_lenient_json(answer.body)["offsetTable"]["t@g"] == {"0": 3}
 
 
-async def test_a_topic_quota_refuses_and_names_itself(tmp_path):
+async def test_a_topic_quota_rejects_sends_and_names_the_limit(tmp_path):
     async with single_broker(tmp_path, clock=HeldClock()) as (broker, client):
         ext = {
             "topic": "t", "defaultTopic": "TBW102", "readQueueNums": 1, "writeQueueNums": 1,
@@ -268,7 +268,7 @@ async def differences(client):
     return decode_differences(answer.body)
 
 
-async def test_members_that_differ_are_shown(tmp_path):
+async def test_subscription_conflicts_are_reported(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         other = TestClient(client.address)
         await client.heartbeat("c1", "g", {"t": "a"})
@@ -287,7 +287,7 @@ async def no_difference(client):
     return not (await differences(client)).groups
 
 
-async def test_a_group_may_refuse_members_that_differ(tmp_path):
+async def test_a_group_can_reject_conflicting_subscriptions(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
         group = GroupConfig(name="g", attributes={"subscription.guard": "refuse"})
@@ -313,7 +313,7 @@ async def change(client, text):
     return await client.call(RequestCode.UPDATE_BROKER_CONFIG, None, text.encode())
 
 
-async def test_settings_of_a_replica_change_at_once_and_end_with_it(tmp_path):
+async def test_replica_settings_take_effect_immediately_and_can_be_reset(tmp_path):
     level = logging.getLogger().level
     try:
         async with single_broker(tmp_path) as (_broker, client):
@@ -330,7 +330,7 @@ async def test_settings_of_a_replica_change_at_once_and_end_with_it(tmp_path):
         logging.getLogger().setLevel(level)
 
 
-async def test_topics_created_by_sending_get_as_many_queues_as_is_said_now(tmp_path):
+async def test_default_queue_count_updates_the_auto_create_template(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         for text, count in (("2", 2), ("default", 8)):
             assert (await change(client, f"default_queue_count={text}")).code == 0
@@ -338,7 +338,7 @@ async def test_topics_created_by_sending_get_as_many_queues_as_is_said_now(tmp_p
             assert (template.read_queue_count, template.write_queue_count) == (count, count)
 
 
-async def test_a_raised_limit_of_groups_holds_for_members_too(tmp_path):
+async def test_a_raised_groups_max_also_applies_to_heartbeats(tmp_path):
     async with single_broker(tmp_path, limits={"groups_max": 1}) as (_broker, client):
         await client.heartbeat("c1", "one", {"t": "*"})
         with pytest.raises(AssertionError, match="groups_max = 1"):
@@ -347,7 +347,7 @@ async def test_a_raised_limit_of_groups_holds_for_members_too(tmp_path):
         await client.heartbeat("c2", "two", {"t": "*"})
 
 
-async def test_what_cannot_change_is_refused_and_says_what_can(tmp_path):
+async def test_an_invalid_change_is_rejected_and_lists_the_mutable_settings(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         before = await settings(client)
         for text in ("store.segment_bytes=1", "x", "auto_create_topics=2", "", "a=\xff"):
@@ -360,11 +360,11 @@ async def test_what_cannot_change_is_refused_and_says_what_can(tmp_path):
         assert await settings(client) == before
 
 
-async def test_settings_of_the_group_hold_everywhere_and_after_a_restart(tmp_path):
+async def test_broker_group_settings_apply_on_every_replica(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await serving_leader(brokers)
         follower = next(b for b in brokers.values() if b is not leader)
-        # Asked of a follower, it goes to the leader.
+        # The follower forwards the request to the leader.
         client = TestClient(follower.address)
         assert (await change(client, "auto_create_topics=false")).code == 0
         for broker in brokers.values():
@@ -379,7 +379,7 @@ async def test_settings_of_the_group_hold_everywhere_and_after_a_restart(tmp_pat
         await client.close()
 
 
-def test_settings_of_the_group_survive_a_restart(tmp_path):
+def test_broker_group_settings_survive_a_restart(tmp_path):
     async def first():
         async with single_broker(tmp_path) as (_broker, client):
             assert (await change(client, "young_queue_bytes=7")).code == 0
@@ -395,7 +395,7 @@ def test_settings_of_the_group_survive_a_restart(tmp_path):
 
 
 class Consumer(TestClient):
-    """A consumer that answers what it is asked."""
+    """A consumer that records the broker's requests and responds unless it is silent."""
 
     __test__ = False
 
@@ -405,7 +405,7 @@ class Consumer(TestClient):
         self.asked = []
 
     def _on_request(self, connection, command):
-        if command.is_oneway:  # a notice about the group, sooner or later
+        if command.is_oneway:  # a membership notification, which can arrive at any time
             return
         self.asked.append((command.code, dict(command.ext), bytes(command.body)))
         if self.silent:
@@ -417,11 +417,11 @@ class Consumer(TestClient):
             connection.reply(command, body=b'{"from":"the client"}')
 
 
-async def test_questions_to_clients_are_passed_on(tmp_path):
+async def test_client_queries_are_relayed_to_the_consumer(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await filled(client)
         sent = await client.send("t", b"this one")
-        before = Consumer(client.address, silent=True)  # of the same client, lost unnoticed
+        before = Consumer(client.address, silent=True)  # a stale connection of the same client
         await before.heartbeat("c1", "g", {"t": "*"})
         consumer = Consumer(client.address)
         await consumer.heartbeat("c1", "g", {"t": "*"})
@@ -444,7 +444,7 @@ async def test_questions_to_clients_are_passed_on(tmp_path):
         await before.close()
 
 
-def test_questions_to_clients_that_cannot_be_passed_on(tmp_path, monkeypatch):
+def test_client_queries_handle_offline_and_silent_consumers(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.clients.client_queries.ANSWER_S", 0.1)
     monkeypatch.setattr("broker.clients.client_queries.STATUS_S", 0.1)
 

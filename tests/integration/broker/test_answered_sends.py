@@ -1,4 +1,4 @@
-"""Whoever was answered finds his messages, though the leader may apply them later."""
+"""Tests that acknowledged sends are visible to reads even if the leader defers applying them."""
 
 import asyncio
 
@@ -31,25 +31,25 @@ def run(tmp_path, scenario):
         ports = {"metrics_port": 0, "grpc_port": 0}
         async with single_broker(tmp_path, raft=NEVER_BY_ITSELF, **ports) as (broker, asker):
             await asker.create_topic("t", queues=2)
-            await asker.pull("t")  # the group is made now, and by no later entry
+            await asker.pull("t")  # create the group now, so that no later entry does
             await scenario(broker, asker)
 
     asyncio.run(main())
 
 
 async def send_unapplied(broker, client, topic="t", **fields):
-    """Returns how many messages it took until one was answered and not applied."""
-    for count in range(1, 20):  # an entry of the broker's own has all before it applied
+    """Send until a message is acknowledged but not applied; return the number sent."""
+    for count in range(1, 20):  # an internal entry forces all earlier entries to be applied
         numbered = {**fields, "sequence": count} if fields else {}
         assert (await client.send(topic, b"x", **numbered)).code == 0
-        store = broker._parts.store  # as it is
+        store = broker._parts.store  # direct access, which applies nothing
         if store.queue_bounds(store.topic(topic).topic_id, 0)[1] < count:
             return count
     raise AssertionError("every send was applied at once")
 
 
 @WAYS
-def test_the_next_request_sees_it(tmp_path, fields):
+def test_the_next_pull_sees_an_unapplied_send(tmp_path, fields):
     async def scenario(broker, client):
         count = await send_unapplied(broker, client, **fields)
         assert len(list(iter_stored((await client.pull("t")).body))) == count
@@ -64,7 +64,7 @@ def test_the_next_request_sees_it(tmp_path, fields):
         ("/metrics/rocketmq", "rocketmq_consumer_lag_messages"),
     ],
 )
-def test_metrics_see_it(tmp_path, path, name):
+def test_metrics_count_an_unapplied_send(tmp_path, path, name):
     async def scenario(broker, client):
         place = {"consumerGroup": "g", "topic": "t", "queueId": 0, "commitOffset": 0}
         assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, place)).code == 0
@@ -77,7 +77,7 @@ def test_metrics_see_it(tmp_path, path, name):
 
 @WAYS
 @pytest.mark.parametrize("kind", ["pull", "pop", "pop of any queue"])
-def test_a_consumer_that_waits_gets_it_at_once(tmp_path, fields, kind):
+def test_a_long_poll_gets_the_message_without_the_apply_delay(tmp_path, fields, kind):
     async def scenario(broker, client):
         parts, queue = broker._parts, (broker.store.topic("t").topic_id, 0)
         if kind == "pull":
@@ -95,7 +95,7 @@ def test_a_consumer_that_waits_gets_it_at_once(tmp_path, fields, kind):
 
 
 @pytest.mark.parametrize("topic", ["t", "%RETRY%g"])
-def test_a_grpc_receive_sees_it(tmp_path, topic):
+def test_a_grpc_receive_sees_an_unapplied_send(tmp_path, topic):
     async def scenario(broker, client):
         await client.create_topic("%RETRY%g", queues=1)
         async with grpc_consumer(broker.grpc_port) as consumer:
@@ -107,7 +107,7 @@ def test_a_grpc_receive_sees_it(tmp_path, topic):
 
 
 @pytest.mark.parametrize("topic", ["t", "%RETRY%g"])
-def test_a_grpc_receive_sees_it_through_a_follower_that_lags(tmp_path, topic):
+def test_a_grpc_receive_at_a_lagging_follower_sees_the_send(tmp_path, topic):
     async def main():
         async with broker_group(tmp_path, raft=GROUP_RAFT, grpc_port=0) as brokers:
             leader = await ready_leader(brokers)
@@ -120,7 +120,7 @@ def test_a_grpc_receive_sees_it_through_a_follower_that_lags(tmp_path, topic):
                 await until(lambda: follower.store.topic("%RETRY%g"), "the follower has the topic")
                 async with grpc_consumer(follower.grpc_port) as consumer:
                     assert await consumer.receive() == []
-                    follower.raft.apply = lambda _entries: False  # it replicates, but never applies
+                    follower.raft.apply = lambda _entries: False  # replicate, but never apply
                     assert (await client.send(topic, b"x")).code == 0
                     assert [message.body for message in await consumer.receive()] == [b"x"]
             finally:

@@ -1,4 +1,4 @@
-"""Where RocketMQ's clients are answered otherwise than ours, because they expect it."""
+"""Tests of broker responses that follow RocketMQ's behaviour for RocketMQ's clients."""
 
 import asyncio
 import json
@@ -15,7 +15,7 @@ from tests.support.foreign import call_as
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-def test_a_query_by_key_stops_at_64_messages(tmp_path):
+def test_a_query_by_key_returns_at_most_64_messages_to_java_clients(tmp_path):
     async def run():
         async with single_broker(tmp_path) as (_broker, client):
             for _ in range(70):
@@ -30,7 +30,7 @@ def test_a_query_by_key_stops_at_64_messages(tmp_path):
     asyncio.run(run())
 
 
-def test_topics_and_groups_are_put_by_the_list(tmp_path):
+def test_topics_and_groups_are_created_and_deleted_in_bulk(tmp_path):
     async def run():
         async with single_broker(tmp_path) as (broker, client):
 
@@ -76,7 +76,7 @@ def test_topics_and_groups_are_put_by_the_list(tmp_path):
     asyncio.run(run())
 
 
-def test_recalling(tmp_path):
+def test_recall_responses_depend_on_the_client_language(tmp_path):
     async def run():
         async with single_broker(tmp_path, ready_topic="SCHEDULE_TOPIC_XXXX") as (_broker, client):
             await client.create_topic("t")

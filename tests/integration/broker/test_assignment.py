@@ -1,4 +1,4 @@
-"""Assignment by the broker, over sockets."""
+"""Tests of broker-side queue assignment (QUERY_ASSIGNMENT) over sockets."""
 
 import json
 
@@ -12,7 +12,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-async def test_members_are_told_their_queues_and_how_to_read_them(tmp_path):
+async def test_members_are_assigned_queues_and_a_request_mode(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=4)
         other = TestClient(client.address)

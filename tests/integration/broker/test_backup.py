@@ -1,4 +1,4 @@
-"""A backup of a group that serves, and new groups from it: nothing acknowledged is missing."""
+"""Tests of online backup of a broker group and of restoring it into a new group."""
 
 import asyncio
 import contextlib
@@ -38,7 +38,7 @@ async def back_up(broker, client, target, taken_ms=0):
 
 @contextlib.asynccontextmanager
 async def restored_group(directory, backup, count=3, **more):
-    """Brokers on other addresses, made from a backup."""
+    """Restore a backup into brokers at new addresses; yield them and a client."""
     entries = replica_entries(count)
     configs = [config_for(directory, entry["id"], entries) for entry in entries]
     brokers = {}
@@ -71,7 +71,7 @@ async def send(client, start, stop, size=0):
         assert answer.code == 0, answer.remark
 
 
-def test_a_new_group_has_everything_that_was_acknowledged_before(tmp_path):
+def test_a_restored_group_has_all_acknowledged_data(tmp_path):
     async def run():
         async with single_broker(tmp_path / "old") as (broker, client):
             await client.create_topic("t", 1)
@@ -82,7 +82,7 @@ def test_a_new_group_has_everything_that_was_acknowledged_before(tmp_path):
             assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, header)).code == 0
             await back_up(broker, client, tmp_path / "backup")
             await send(client, 50, 80)
-            await back_up(broker, client, tmp_path / "backup")  # only what is new
+            await back_up(broker, client, tmp_path / "backup")  # incremental
             async with restored_group(tmp_path / "new", tmp_path / "backup") as (brokers, other):
                 assert await bodies(other) == [b"%d" % number for number in range(80)]
                 for replica in brokers.values():
@@ -90,7 +90,7 @@ def test_a_new_group_has_everything_that_was_acknowledged_before(tmp_path):
                         lambda replica=replica: replica.store.consumer_offset("g", "t", 0) == 20,
                         "each replica has the offset",
                     )
-                # Two groups from here on.
+                # The two broker groups are independent from here on.
                 await send(other, 80, 90)
                 await send(client, 80, 81)
                 assert len(await bodies(client)) == 81
@@ -99,7 +99,7 @@ def test_a_new_group_has_everything_that_was_acknowledged_before(tmp_path):
     asyncio.run(run())
 
 
-def test_with_async_flush_the_backup_has_entries_that_are_not_synced_yet(tmp_path, monkeypatch):
+def test_a_backup_includes_unsynced_entries_with_async_flush(tmp_path, monkeypatch):
     monkeypatch.setattr(stores, "StoreConfig", partial(StoreConfig, flush_interval_ms=60_000))
     store = {"flush": "async", "segment_bytes": 1 << 20, "disk_free_min_bytes": 1}
 
@@ -115,8 +115,8 @@ def test_with_async_flush_the_backup_has_entries_that_are_not_synced_yet(tmp_pat
     asyncio.run(run())
 
 
-def test_a_group_whose_log_has_lost_its_beginning(tmp_path):
-    """Retention removes files of the log; the snapshot makes up for them."""
+def test_a_group_with_a_truncated_log_head_is_restored(tmp_path):
+    """The snapshot covers the segments that retention deleted."""
 
     async def run():
         async with single_broker(
@@ -127,7 +127,7 @@ def test_a_group_whose_log_has_lost_its_beginning(tmp_path):
             await client.create_topic("t", 1)
             await send(client, 0, 60, size=4096)
             await until(lambda: broker.log.first_index > 1, "the log has lost its beginning")
-            await send(client, 60, 61)  # into the segment of now, which stays
+            await send(client, 60, 61)  # goes to the active segment, which is kept
             manifest = await back_up(broker, client, tmp_path / "backup")
             assert manifest.first_index > 1
             held = await client.pull("t", 60)
@@ -139,7 +139,7 @@ def test_a_group_whose_log_has_lost_its_beginning(tmp_path):
     asyncio.run(run())
 
 
-def test_a_group_as_it_was_at_a_time(tmp_path):
+def test_a_group_is_restored_to_a_point_in_time(tmp_path):
     async def run():
         async with single_broker(tmp_path / "old") as (broker, client):
             await client.create_topic("t", 1)
@@ -166,7 +166,7 @@ async def stored_ms(client, offset):
     return message.store_timestamp_ms
 
 
-def test_what_is_no_backup_or_holds_data_is_refused(tmp_path):
+def test_invalid_backups_and_non_empty_targets_are_rejected(tmp_path):
     async def run():
         async with single_broker(tmp_path / "old") as (broker, client):
             await client.create_topic("t", 1)
@@ -193,7 +193,7 @@ def test_what_is_no_backup_or_holds_data_is_refused(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root makes files for others")
-def test_what_root_restores_belongs_to_the_owner_of_the_folder(tmp_path):
+def test_files_restored_by_root_belong_to_the_directory_owner(tmp_path):
     backup, home, entries = tmp_path / "backup", tmp_path / "home", replica_entries(1)
     home.mkdir()
     os.chown(home, 12_345, 12_346)

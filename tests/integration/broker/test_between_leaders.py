@@ -1,4 +1,4 @@
-"""What clients are answered while nobody leads, and when a leader dies with their requests."""
+"""Tests of broker responses when the leader dies mid-request and while there is no leader."""
 
 import asyncio
 import runpy
@@ -38,7 +38,7 @@ from tests.support.waiting import until
 ROOT = Path(__file__).parents[3]
 ROWS = runpy.run_path(str(ROOT / "docs" / "between_leaders.py"))["ROWS"]
 NAMES = {"topic": "t", "group": "g", "user": "ann"}
-# These would change what other requests, or the tests after this one, need.
+# These requests change state that other requests or later tests depend on.
 LEFT_OUT = {
     Request.ADD_REPLICA,
     Request.REMOVE_REPLICA,
@@ -46,7 +46,7 @@ LEFT_OUT = {
     Request.UPDATE_BROKER_CONFIG,
 }
 SENT = "UNIQ_KEY\x017F00000100002A9F0000000000000001\x02"
-# A leader that dies takes these with it, and the next one is asked.
+# If the leader dies with these requests in flight, they are retried at the next leader.
 ASKED_AGAIN = {
     Request.SEND_MESSAGE,
     Request.SEND_MESSAGE_V2,
@@ -55,12 +55,12 @@ ASKED_AGAIN = {
 }
 CALLS_ASKED_AGAIN = {"SendMessage", "GetOffset", "QueryOffset", "AckMessage"}
 
-# A receive ends without a message; a recall handle of nothing is refused at once.
+# A receive returns no message, and an invalid recall handle is rejected immediately.
 NOT_NOW = (Code.HA_NOT_AVAILABLE, Code.MESSAGE_NOT_FOUND, Code.BAD_REQUEST)
 
 
 async def places_of(leader):
-    """A message that a consumer has in hand, and where it is."""
+    """Pop a message without acknowledging it; return the header fields that identify it."""
     client = TestClient(leader.address)
     await client.create_topic("t", queues=1)
     await client.heartbeat("c", "g", {"t": "*"})
@@ -81,14 +81,14 @@ async def places_of(leader):
 
 
 async def ask(broker, code, places):
-    """Makes a request as a Java client and returns the answer."""
+    """Send a request as a Java client and return the response."""
     fields = fields_of(code, NAMES, places)
     if code == Request.SEND_MESSAGE_V2:
         fields |= {"i": SENT, "b": "t", "m": "false"}
     if code == Request.SEND_MESSAGE:
         fields |= {"properties": SENT.replace("0001", "0002"), "batch": "false"}
     body = body_of(code, NAMES, places) or b"x"
-    if code == Request.BATCH_ACK_MESSAGE:  # with the true handle: it may come before the single one
+    if code == Request.BATCH_ACK_MESSAGE:  # use the real handle: this can precede ACK_MESSAGE
         pop_ms = int(places["extraInfo"].split()[1])
         ack = BatchAckEntry(group="g", topic="t", start=0, queue_id=0, pop_ms=pop_ms, bits="AQ==")
         body = encode_batch_ack("broker-a", [ack])
@@ -96,7 +96,7 @@ async def ask(broker, code, places):
 
 
 async def call(client, method, places):
-    """Makes a call and returns the status of its answer."""
+    """Make a gRPC call and return the status code of its first response."""
     request = call_of(method, NAMES, places)
     if method == "SendMessage":
         request = pb.SendMessageRequest(messages=[message()])
@@ -105,11 +105,11 @@ async def call(client, method, places):
 
 
 async def gather(function, keys):
-    """Calls for each key at once; returns the results by key."""
+    """Call the function concurrently for all keys; return the results by key."""
     return dict(zip(keys, await asyncio.gather(*map(function, keys)), strict=True))
 
 
-async def test_answers_between_two_leaders(tmp_path):
+async def test_responses_during_failover_match_the_documented_table(tmp_path):
     answers = every_answer()
     led = [c for c, m in answers.items() if m.place is Place.LEADER and c not in LEFT_OUT]
     calls = sorted(every_call())
@@ -151,7 +151,7 @@ async def test_answers_between_two_leaders(tmp_path):
         assert all((name in refused) != is_served for name in row.requests), row
         for method in row.calls:
             wanted = (Code.OK,) if is_served else NOT_NOW
-            # A replica that has not noticed yet that its leader is gone knows the route.
+            # A replica that has not yet detected the loss of its leader still returns the route.
             wanted += (Code.OK,) if method in ("QueryRoute", "QueryAssignment") else ()
             assert statuses[method] in wanted, (method, statuses)
 
@@ -162,7 +162,7 @@ def is_refused(answer):
 
 
 class Refusing:
-    """Refuses whatever is asked, but for a heartbeat."""
+    """A handler that rejects every request except HEART_BEAT."""
 
     def __init__(self, code, outcome):
         self.code, self.outcome = code, outcome
@@ -188,7 +188,7 @@ class Refusing:
         ("JAVA", Request.CONSUMER_SEND_MESSAGE_BACK, 14, OUTCOME_REFUSED, True),
     ],
 )
-async def test_the_go_client_is_not_told_what_it_takes_for_success(
+async def test_errors_that_the_go_client_misreads_as_success_are_suppressed(
     language, request_code, code, outcome, is_answered
 ):
     server = RemotingServer(Refusing(code, outcome))

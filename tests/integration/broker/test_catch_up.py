@@ -1,4 +1,4 @@
-"""Real replicas: one that is too far behind, or has lost everything, gets snapshot and log."""
+"""Tests of snapshot installation on a replica that lags too far or has lost its data."""
 
 import asyncio
 import shutil
@@ -34,7 +34,7 @@ async def fill(client, first, count, topic="t"):
 
 
 async def left_behind(brokers):
-    """Stops a follower and goes on until its next entry is gone. Returns its configuration."""
+    """Stop a follower, write until its next entry is deleted, and return its config."""
     leader = await serving_leader(brokers)
     client = TestClient(leader.address)
     await fill(client, 0, 20)
@@ -70,7 +70,7 @@ async def start(brokers, config):
 
 
 async def refused_then_rebuilt(brokers, config):
-    """An empty directory is not let in under its old name; prepares it for a new life."""
+    """Check that a wiped replica is rejected, then prepare it as a new incarnation."""
     name = config.replica_id
     broker = await start(brokers, config)
     async with asyncio.timeout(30):
@@ -78,7 +78,7 @@ async def refused_then_rebuilt(brokers, config):
     assert isinstance(failure, ReplicaReplacedError)
     assert "dledger replica rebuild" in str(failure)
     await brokers.pop(name).stop()
-    with pytest.raises(ReplicaRemovedError):  # at every start again
+    with pytest.raises(ReplicaRemovedError):  # also on every later start
         await SeenBroker(config).start()
     raft = (await serving_leader(brokers)).raft
     await raft.changes.remove(name)
@@ -92,7 +92,7 @@ async def refused_then_rebuilt(brokers, config):
 
 
 @pytest.mark.parametrize("is_wiped", [False, True])
-def test_a_replica_that_was_away_for_too_long_is_whole_again(tmp_path, is_wiped):
+def test_a_replica_behind_the_log_head_catches_up_from_a_snapshot(tmp_path, is_wiped):
     async def run():
         async with broker_group(tmp_path, **SMALL) as brokers:
             config = await left_behind(brokers)
@@ -105,7 +105,7 @@ def test_a_replica_that_was_away_for_too_long_is_whole_again(tmp_path, is_wiped)
             await until(
                 lambda: read_marker(config.data_directory) is None, "the log has reached the state"
             )
-            # It serves reads, and it can lead and go on.
+            # The replica can become leader and serve sends and pulls.
             leader = await serving_leader(brokers)
             await until(
                 lambda: config.replica_id in leader.raft.configuration.voters, "it counts again"
@@ -113,15 +113,15 @@ def test_a_replica_that_was_away_for_too_long_is_whole_again(tmp_path, is_wiped)
             assert await have_lead(brokers, config.replica_id) is broker
             client = TestClient(broker.address)
             await fill(client, 150, 3)
-            # What came with the snapshot lies in one large segment, which may have been dropped
-            # since; what was sent afterwards has not.
+            # Entries that came with the snapshot are in one large segment, which retention may have
+            # deleted by now. Later messages remain.
             answer = await client.pull("t", 151)
             assert [m.body[:6] for m in iter_stored(answer.body)] == [b"000151", b"000152"]
             await client.close()
             await check_equal(brokers)
             voters = (await serving_leader(brokers)).raft.configuration.voters
             assert len(voters) == 3
-            # And it starts again from what it has.
+            # The replica restarts from its own data.
             await brokers.pop(config.replica_id).stop()
             await start(brokers, config)
             await check_equal(brokers)
@@ -134,8 +134,8 @@ class Killed(StoreError):
 
 
 @pytest.mark.parametrize("step", range(7))
-def test_a_crash_at_any_point_leaves_the_old_or_leads_to_the_new(tmp_path, step, monkeypatch):
-    """The installation dies before its n-th step; a restart begins with what is on disk."""
+def test_a_replica_recovers_from_a_crash_at_any_installation_step(tmp_path, step, monkeypatch):
+    """The installation fails before the given step, and the replica restarts from disk."""
 
     async def run():
         async with broker_group(tmp_path, **SMALL) as brokers:

@@ -1,4 +1,4 @@
-"""What an administrator has changed holds at every replica when the call returns."""
+"""Tests that an admin change is visible on every replica when the call returns."""
 
 import contextlib
 
@@ -18,14 +18,14 @@ ALL, NONE = [True] * 3, [False] * 3
 
 @pytest.fixture(scope="module")
 def rights(tmp_path_factory):
-    patient = {"check_quorum_ms": 30_000}  # with a follower whose disk stands still
+    patient = {"check_quorum_ms": 30_000}  # tolerate a follower with a stalled disk
     with cluster_with_users(tmp_path_factory.mktemp("changes"), raft=patient) as found:
         yield found
 
 
 @contextlib.asynccontextmanager
 async def asking(rights, access_key, secret_key, **_):
-    """Yields a function that says of each replica whether it answers a request with a text."""
+    """Yield a function that checks, per replica, that a successful response contains a text."""
     user = Credentials(access_key=access_key, secret_key=secret_key)
     client = RemotingClient(credentials=lambda: user)
 
@@ -45,7 +45,7 @@ async def asking(rights, access_key, secret_key, **_):
         await client.close()
 
 
-async def test_users_and_rights(rights):
+async def test_user_and_permission_changes_are_visible_on_all_replicas(rights):
     secret = make_secret()
     async with AsyncAdmin(**rights.own) as admin, asking(rights, "watcher", secret) as ask:
         users = admin.users()
@@ -59,7 +59,7 @@ async def test_users_and_rights(rights):
         assert await ask(Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER) == NONE
 
 
-async def test_topics(rights):
+async def test_topic_changes_are_visible_on_all_replicas(rights):
     async with AsyncAdmin(**rights.own) as admin, asking(rights, **rights.own) as ask:
         await admin.create_topic("orders")
         assert await ask(Code.GET_ALL_TOPIC_CONFIG, b"orders") == ALL
@@ -67,7 +67,7 @@ async def test_topics(rights):
         assert await ask(Code.GET_ALL_TOPIC_CONFIG, b"orders") == NONE
 
 
-async def test_groups(rights):
+async def test_consumer_group_changes_are_visible_on_all_replicas(rights):
     async with AsyncAdmin(**rights.own) as admin, asking(rights, **rights.own) as ask:
         await admin.create_group(GroupConfig(name="billing"))
         assert await ask(Code.GET_ALL_SUBSCRIPTION_GROUP_CONFIG, b"billing") == ALL

@@ -1,4 +1,4 @@
-"""What many requests on one connection do to one another."""
+"""Tests of the broker's per-connection limits with many concurrent long polls."""
 
 import asyncio
 
@@ -22,7 +22,7 @@ POP = {
 }
 
 
-async def test_pulls_and_pops_that_wait_do_not_hold_up_a_send(tmp_path):
+async def test_long_polls_do_not_block_a_send(tmp_path):
     limits = {"inflight_per_connection_max": 2, "parked_pulls_per_connection_max": 3}
     async with single_broker(tmp_path, limits=limits) as (broker, client):
         await client.create_topic("t", 1)
@@ -40,8 +40,8 @@ async def test_pulls_and_pops_that_wait_do_not_hold_up_a_send(tmp_path):
             task.cancel()
 
 
-def test_one_connection_waits_at_more_queues_than_it_may_have_other_requests(tmp_path):
-    """A push consumer waits at each of its queues: also at more than 4096."""
+def test_long_polls_may_exceed_the_in_flight_limit_of_a_connection(tmp_path):
+    """A push consumer has one long poll per queue and can have more than 4096 queues."""
     count = 4200
 
     async def run():
@@ -59,7 +59,7 @@ def test_one_connection_waits_at_more_queues_than_it_may_have_other_requests(tmp
     asyncio.run(run())
 
 
-def test_a_large_message_reaches_all_who_wait_for_it_on_one_connection(tmp_path):
+def test_a_large_message_reaches_all_long_polls_on_one_connection(tmp_path):
     groups, size = 25, 3_900_000  # more than 64 MiB in all
 
     async def run():

@@ -1,4 +1,4 @@
-"""Delayed messages and retries over real sockets: one replica, and three whose leader dies."""
+"""Tests of the broker's delayed messages and redelivery, including leader failover."""
 
 import asyncio
 from collections import Counter
@@ -36,7 +36,7 @@ def messages(answer):
 
 
 async def pulled(client, topic, **fields):
-    """All messages of queue 0."""
+    """Return all messages of queue 0."""
     found = []
     while got := messages(await client.pull(topic, len(found), **fields)):
         found += got
@@ -71,7 +71,7 @@ async def crash(brokers, broker):
     await broker.stop()
 
 
-async def test_a_delayed_message_comes_when_it_is_due_and_not_before(tmp_path):
+async def test_a_delayed_message_is_delivered_when_due_and_not_before(tmp_path):
     clock = HeldClock()
     async with single_broker(tmp_path, ready_topic=PARKING, clock=clock) as (_, client):
         await client.create_topic("t")
@@ -93,13 +93,13 @@ async def test_a_delayed_message_comes_when_it_is_due_and_not_before(tmp_path):
         assert message.store_timestamp_ms == due_ms
         assert message.properties["REAL_TOPIC"] == "t"
         assert message.properties["TIMER_DELIVER_MS"] == str(due_ms)
-        # Found by its key once it is there, and only once.
+        # After delivery, a query by key finds the message exactly once.
         ext = {"topic": "t", "key": "U", "_UNIQUE_KEY_QUERY": "true"}
         found = await client.call(RequestCode.QUERY_MESSAGE, ext)
         assert [m.queue_offset for m in iter_stored(found.body)] == [1]
 
 
-async def test_levels_wait_in_the_schedule_topic_in_order(tmp_path):
+async def test_delay_levels_use_the_schedule_topic_and_keep_order(tmp_path):
     changes, clock = {"timers": {"delay_levels": "2s 5s"}}, HeldClock()
     async with single_broker(tmp_path, PARKING, clock=clock, **changes) as (broker, client):
         clock.hold()
@@ -119,7 +119,7 @@ async def test_levels_wait_in_the_schedule_topic_in_order(tmp_path):
         assert broker.store.timers.count() == 0
 
 
-async def test_what_is_recalled_never_comes(tmp_path):
+async def test_a_recalled_message_is_never_delivered(tmp_path):
     clock = HeldClock()
     async with single_broker(tmp_path, ready_topic=PARKING, clock=clock) as (broker, client):
         clock.hold()
@@ -141,7 +141,7 @@ async def test_what_is_recalled_never_comes(tmp_path):
         assert (await recall(client, "t", handles[0][0])).code == ResponseCode.QUERY_NOT_FOUND
 
 
-async def test_limits_are_named(tmp_path):
+async def test_delay_limits_are_enforced_and_named_in_the_error(tmp_path):
     changes = {"timers": {"pending_max": 1, "delay_max_s": 60, "recall_enable": False}}
     async with single_broker(tmp_path, ready_topic=PARKING, **changes) as (_, client):
         long = await client.send("t", b"x", properties={"TIMER_DELAY_SEC": "61"})
@@ -184,7 +184,7 @@ async def test_a_message_for_a_deleted_topic_is_dropped(tmp_path):
         await wait_for(client, "u", 1)
 
 
-async def test_retries_and_the_dead_letter(tmp_path):
+async def test_a_message_is_redelivered_and_then_dead_lettered(tmp_path):
     async with single_broker(tmp_path, ready_topic=PARKING) as (broker, client):
         await client.heartbeat("c", "g", {"t": "*"})
         await until(lambda: broker.store.topic("%RETRY%g"), "the retry topic")
@@ -216,7 +216,7 @@ async def test_retries_and_the_dead_letter(tmp_path):
         assert "DELAY" not in dead.properties
 
 
-async def test_a_message_that_can_hardly_be_handed_back_holds_nobody_up(tmp_path):
+async def test_send_back_accepts_nearly_full_properties_and_huge_delays(tmp_path):
     async with single_broker(tmp_path, ready_topic=PARKING) as (broker, client):
         await client.heartbeat("c", "g", {"t": "*"})
         await until(lambda: broker.store.topic("%RETRY%g"), "the retry topic")
@@ -236,7 +236,7 @@ async def test_a_message_that_can_hardly_be_handed_back_holds_nobody_up(tmp_path
         assert answer.code == 0, "longer than any delay"
 
 
-async def test_send_back_refuses_what_it_cannot_do(tmp_path):
+async def test_send_back_rejects_unknown_groups_and_invalid_offsets(tmp_path):
     async with single_broker(tmp_path, ready_topic=PARKING) as (broker, client):
         await client.send("t", b"x")
         (message,) = await pulled(client, "t")
@@ -251,7 +251,7 @@ async def test_send_back_refuses_what_it_cannot_do(tmp_path):
             message.physical_offset = before
 
 
-async def test_a_send_beyond_the_maximum_goes_to_the_dead_letters(tmp_path):
+async def test_a_send_beyond_the_redelivery_limit_is_dead_lettered(tmp_path):
     async with single_broker(tmp_path, ready_topic=PARKING) as (broker, client):
         await client.heartbeat("c", "g", {"t": "*"})
         await until(lambda: broker.store.topic("%RETRY%g"), "the retry topic")
@@ -280,7 +280,7 @@ async def test_each_timer_is_delivered_once_when_the_leader_dies(tmp_path):
         due = {}
 
         async def produce(number):
-            # Due all around the moment of the kill.
+            # The due times span the moment of the crash.
             body = b"%d" % number
             properties = {"TIMER_DELIVER_MS": str(start + 4 * number), "UNIQ_KEY": f"U{number}"}
             answer = await client.send("t", body, properties=properties)
@@ -289,7 +289,7 @@ async def test_each_timer_is_delivered_once_when_the_leader_dies(tmp_path):
 
         await asyncio.gather(*(produce(number) for number in range(400)))
         clock.set_forward(3600)
-        # On a busy machine another one may lead by now.
+        # On a busy machine the leader may have changed by now.
         await until(
             lambda: sum(b._parts.timers.delivered_count for b in brokers.values()) > 20,
             "a leader delivers",
@@ -311,7 +311,7 @@ async def test_each_timer_is_delivered_once_when_the_leader_dies(tmp_path):
         await client.close()
 
 
-async def test_a_repeated_send_of_a_delayed_message_is_recognised(tmp_path):
+async def test_a_duplicate_delayed_message_is_deduplicated(tmp_path):
     async with single_broker(tmp_path, ready_topic=PARKING) as (broker, client):
         await client.create_topic("t")
 
@@ -326,7 +326,7 @@ async def test_a_repeated_send_of_a_delayed_message_is_recognised(tmp_path):
             assert answer.code == 0, answer.remark
             return answer.ext[EXT_DEDUPLICATED], answer.ext["msgId"]
 
-        # Each queue of a producer has numbers of its own, and all wait in one place.
+        # Sequence numbers are per target queue, although all messages share one timer queue.
         first = [await send(queue_id, 5) for queue_id in (0, 1)]
         assert [again for again, _ in first] == ["0", "0"]
         assert [await send(queue_id, 5) for queue_id in (0, 1)] == [("1", i) for _, i in first]

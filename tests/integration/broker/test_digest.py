@@ -1,4 +1,4 @@
-"""Real replicas compare their states; the one that differs stops, and the others go on."""
+"""Tests of state digest comparison: a diverged replica stops and the others continue."""
 
 import asyncio
 
@@ -21,7 +21,7 @@ async def test_a_follower_whose_state_differs_fences_itself(tmp_path):
         victim = next(broker for broker in brokers.values() if broker is not leader)
         with victim.store.write() as batch:
             batch.put_topic(TopicConfig(name="only-here"))
-        await client.create_topic("next")  # gets another topic id there
+        await client.create_topic("next")  # gets a different topic id on the diverged replica
         for number in range(60):
             assert (await client.send("t", b"%d" % number)).code == 0
         error = await asyncio.wait_for(victim.wait_failed(), 60)

@@ -1,4 +1,4 @@
-"""One replica on disks that fail or are full: what it does then, and how it starts again."""
+"""Tests of a single broker's behaviour and restart on a failing or full disk."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def serving(settings: BrokerConfig, **parts: object) -> tuple[Broker, Test
     return broker, TestClient(broker.address)
 
 
-async def test_after_a_failure_of_the_disk_the_state_is_made_anew(
+async def test_the_state_is_rebuilt_after_a_disk_failure(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings, fs = config(tmp_path), FailingFileSystem()
@@ -70,7 +70,7 @@ async def test_after_a_failure_of_the_disk_the_state_is_made_anew(
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A real file system of 24 MiB."""
+    """Mount a 24 MiB tmpfs and yield its path."""
     path = tmp_path / "disk"
     path.mkdir()
     mount = shutil.which("mount")
@@ -84,9 +84,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("end", ["stopped", "killed", "power cut"])
-async def test_a_replica_starts_on_a_disk_that_is_full_to_the_last_byte(
-    small_disk: Path, end: str
-) -> None:
+async def test_a_replica_starts_on_a_completely_full_disk(small_disk: Path, end: str) -> None:
     settings = config(small_disk)
     broker, client = await serving(settings, boot_id=lambda: "boot-1")
     await client.create_topic("t", queues=1)

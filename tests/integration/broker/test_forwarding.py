@@ -1,4 +1,4 @@
-"""Forwarding to a leader that is scripted: what is tried again, and what is said to be unknown."""
+"""Tests of the forwarder's retries, timeouts and outcomes against a scripted leader."""
 
 import asyncio
 import contextlib
@@ -18,11 +18,11 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 
-PATIENT_S = 60.0  # what is answered at all is answered before
+PATIENT_S = 60.0  # longer than any response takes
 
 
 class View:
-    """Who leads, as told by the test."""
+    """A fake Raft view whose leader the test sets."""
 
     is_serving = False
     term = 3
@@ -32,7 +32,7 @@ class View:
 
 
 class Leader:
-    """Answers as scripted; records what it was asked."""
+    """A fake leader that records requests and responds according to a script."""
 
     def __init__(self, script):
         self.script = list(script)
@@ -128,12 +128,12 @@ CODE = RequestCode.QUERY_CONSUMER_OFFSET
 
 
 def be_patient(follower):
-    """From the next attempt on an answer may take its time."""
+    """Use the long timeout from the next attempt on."""
     forwarder = follower.forwarder
     forwarder._limits = dataclasses.replace(forwarder._limits, timeout_s=PATIENT_S)
 
 
-def test_requests_and_answers_pass_unchanged():
+def test_requests_and_responses_are_forwarded_unchanged():
     async def run():
         async with forwarding() as (client, leader, _follower, _view):
             answer = await client.call(CODE, {"topic": "t"}, b"asked")
@@ -146,7 +146,7 @@ def test_requests_and_answers_pass_unchanged():
     asyncio.run(run())
 
 
-def test_oneway_requests_pass_and_are_not_answered():
+def test_oneway_requests_are_forwarded():
     async def run():
         async with forwarding() as (client, leader, _follower, _view):
             await client.remoting.send_oneway(client.address, CODE, {"topic": "t"})
@@ -155,7 +155,7 @@ def test_oneway_requests_pass_and_are_not_answered():
     asyncio.run(run())
 
 
-def test_a_leader_that_no_longer_leads_is_asked_again():
+def test_a_request_rejected_by_a_stale_leader_is_retried():
     async def run():
         async with forwarding(["stale", "stale"]) as (client, leader, _follower, _view):
             assert (await client.call(CODE)).code == 0
@@ -164,7 +164,7 @@ def test_a_leader_that_no_longer_leads_is_asked_again():
     asyncio.run(run())
 
 
-def test_a_refusal_of_the_leader_is_passed_on():
+def test_a_rejection_by_the_leader_is_returned_to_the_client():
     async def run():
         async with forwarding(["full"]) as (client, leader, _follower, _view):
             answer = await client.call(CODE)
@@ -174,7 +174,7 @@ def test_a_refusal_of_the_leader_is_passed_on():
     asyncio.run(run())
 
 
-def test_a_lost_answer_is_unknown_and_never_tried_again():
+def test_a_lost_response_has_an_unknown_outcome_and_is_not_retried():
     async def run():
         for action in ("drop", "silence"):
             async with forwarding([action], timeout_s=0.4) as (client, leader, _follower, _view):
@@ -189,8 +189,8 @@ def test_a_lost_answer_is_unknown_and_never_tried_again():
 MESSAGE = {"b": "t", "i": "UNIQ_KEY\x010123\x02", "dlLanguage": "GO"}
 
 
-def test_a_message_with_an_id_is_sent_again_to_the_next_leader():
-    """The Go client takes an unknown outcome for the last word."""
+def test_a_send_with_a_message_id_is_retried_at_the_next_leader():
+    """The Go client does not retry after an unknown outcome."""
 
     async def run():
         async with forwarding(["drop"]) as (client, leader, follower, view):
@@ -214,8 +214,8 @@ def test_a_message_with_an_id_is_sent_again_to_the_next_leader():
     ],
     ids=["a single message of the Go client", "an acknowledgement of a Java client that pops"],
 )
-def test_what_clients_do_not_repeat_is_asked_of_the_next_leader(code, fields):
-    """The one is stored twice or given up, the other's message comes again."""
+def test_requests_that_clients_do_not_retry_go_to_the_next_leader(code, fields):
+    """Otherwise the send is duplicated or dropped, and the acked message is redelivered."""
 
     async def run():
         async with forwarding(["drop"]) as (client, leader, follower, view):
@@ -230,8 +230,8 @@ def test_what_clients_do_not_repeat_is_asked_of_the_next_leader(code, fields):
 
 
 @pytest.mark.parametrize("change", [{}, {"m": "true"}, {"i": "KEYS\x011\x02"}, {"dlLanguage": ""}])
-def test_a_message_that_may_be_stored_twice_is_not_sent_again(change):
-    """Its first attempt may be under way still, or nobody could tell that it came before."""
+def test_a_send_that_could_be_stored_twice_is_not_retried(change):
+    """Either the first attempt may still be in flight, or it cannot be deduplicated."""
 
     async def run():
         async with forwarding(["drop"], wait_s=0.4) as (client, leader, _follower, view):
@@ -246,8 +246,8 @@ def test_a_message_that_may_be_stored_twice_is_not_sent_again(change):
     asyncio.run(run())
 
 
-def test_a_silent_leader_is_left_when_another_one_leads():
-    """A stopped process never answers; the client must not wait until the time is up."""
+def test_a_request_to_a_silent_leader_fails_when_the_leader_changes():
+    """A suspended process never responds, so the client must not wait for the timeout."""
 
     async def run():
         async with forwarding(["silence"]) as (client, leader, follower, view):
@@ -262,7 +262,7 @@ def test_a_silent_leader_is_left_when_another_one_leads():
     asyncio.run(run())
 
 
-def test_a_late_answer_of_the_leader_before_still_counts():
+def test_a_late_response_from_the_previous_leader_is_accepted():
     async def run():
         async with forwarding(["silence"]) as (client, leader, follower, view):
             asking = asyncio.ensure_future(client.call(CODE))
@@ -279,19 +279,19 @@ def test_a_late_answer_of_the_leader_before_still_counts():
     ("code", "field"),
     [(RequestCode.PULL_MESSAGE, "suspendTimeoutMillis"), (RequestCode.POP_MESSAGE, "pollTime")],
 )
-def test_a_request_that_waits_for_messages_has_the_time_it_asks_for(code, field):
+def test_a_long_poll_extends_the_forwarding_timeout(code, field):
     async def run():
         async with forwarding(["silence"], timeout_s=0.05) as (client, leader, _follower, _view):
             asking = asyncio.ensure_future(client.call(code, {field: "15000"}))
             await until(lambda: leader.seen, "the leader was asked")
-            await asyncio.wait({asking}, timeout=0.2)  # longer than anything else may take
+            await asyncio.wait({asking}, timeout=0.2)  # longer than the normal timeout
             leader.answer_last()
             assert (await asking).code == 0
 
     asyncio.run(run())
 
 
-def test_a_pull_whose_leader_is_lost_is_asked_of_the_next():
+def test_a_pull_is_retried_when_the_leader_is_lost():
     async def run():
         script = ["drop", "silence"]
         async with forwarding(script, timeout_s=0.4) as (client, leader, follower, _view):
@@ -303,7 +303,7 @@ def test_a_pull_whose_leader_is_lost_is_asked_of_the_next():
     asyncio.run(run())
 
 
-def test_pulls_that_wait_leave_room_for_others():
+def test_long_polls_leave_capacity_for_other_requests():
     async def run():
         async with forwarding(["silence"] * 2, count_max=2) as (client, leader, _follower, _view):
             pull = {"suspendTimeoutMillis": "20000"}
@@ -319,7 +319,7 @@ def test_pulls_that_wait_leave_room_for_others():
     asyncio.run(run())
 
 
-def test_a_connection_that_the_leader_has_lost_is_made_anew():
+def test_a_silent_connection_to_the_leader_is_reopened():
     async def run():
         async with forwarding(["silence"], timeout_s=0.4) as (client, leader, follower, _view):
             assert (await client.call(CODE)).ext["dlOutcome"] == "unknown"
@@ -331,7 +331,7 @@ def test_a_connection_that_the_leader_has_lost_is_made_anew():
     asyncio.run(run())
 
 
-def test_without_a_leader_the_refusal_is_definite():
+def test_without_a_leader_the_rejection_is_definite():
     async def run():
         for options in ({"leader_id": None}, {"leader_runs": False}, {"leader_id": "self"}):
             async with forwarding(**options, wait_s=0.4) as (client, _leader, _follower, _view):
@@ -356,7 +356,7 @@ def test_a_leader_found_in_time_gets_the_request():
     asyncio.run(run())
 
 
-def test_a_replica_that_becomes_leader_answers_itself():
+def test_a_replica_that_becomes_leader_handles_its_parked_requests():
     async def run():
         async with forwarding(leader_id=None) as (client, _leader, follower, view):
             asked = asyncio.create_task(client.call(CODE))
@@ -370,7 +370,7 @@ def test_a_replica_that_becomes_leader_answers_itself():
     asyncio.run(run())
 
 
-def test_one_hop_only_and_our_own_client_is_told_the_address():
+def test_forwarded_and_no_forward_requests_get_the_leader_address():
     async def run():
         async with forwarding() as (client, leader, _follower, _view):
             for name in ("dlForwarded", "dlNoForward"):
@@ -383,7 +383,7 @@ def test_one_hop_only_and_our_own_client_is_told_the_address():
     asyncio.run(run())
 
 
-def test_what_is_held_is_bounded():
+def test_parked_requests_are_bounded_in_count_and_bytes():
     async def run():
         async with forwarding(leader_id=None, count_max=2, bytes_max=10) as (
             client,

@@ -1,4 +1,4 @@
-"""Three real replicas in one process: forwarding, fail-over, registration."""
+"""Tests of forwarding, failover and registration in an in-process broker group."""
 
 import asyncio
 
@@ -26,20 +26,20 @@ def bodies(answer):
 
 
 async def crash(brokers, broker):
-    """Ends a replica the way a killed process ends, as far as one process can show it."""
+    """Stop a replica abruptly, approximating a killed process."""
     brokers.pop(broker.config.replica_id)
     broker.raft.crash()
     await broker.stop()
 
 
 def crash_others(brokers, leader):
-    """Leaves a leader alone, which does not know it yet."""
+    """Crash all followers. The leader does not notice immediately."""
     for broker in brokers.values():
         if broker is not leader:
             broker.raft.crash()
 
 
-async def test_what_the_leader_acknowledged_every_replica_serves(tmp_path):
+async def test_every_replica_serves_acknowledged_messages(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await serving_leader(brokers)
         client = TestClient(leader.address)
@@ -60,7 +60,7 @@ async def test_what_the_leader_acknowledged_every_replica_serves(tmp_path):
         await client.close()
 
 
-async def test_followers_forward_what_only_the_leader_can_do(tmp_path):
+async def test_followers_forward_leader_only_requests(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await serving_leader(brokers)
         follower = next(b for b in brokers.values() if b is not leader)
@@ -92,7 +92,7 @@ async def test_followers_forward_what_only_the_leader_can_do(tmp_path):
         await client.close()
 
 
-async def test_who_asks_not_to_be_forwarded_gets_the_leaders_address(tmp_path):
+async def test_a_no_forward_request_gets_the_leader_address(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await serving_leader(brokers)
         follower = next(b for b in brokers.values() if b is not leader)
@@ -107,7 +107,7 @@ async def test_who_asks_not_to_be_forwarded_gets_the_leaders_address(tmp_path):
         await client.close()
 
 
-async def test_a_follower_holds_a_pull_from_beyond_its_end(tmp_path):
+async def test_a_follower_accepts_a_pull_beyond_its_last_offset(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await serving_leader(brokers)
         follower = next(b for b in brokers.values() if b is not leader)
@@ -146,7 +146,7 @@ async def test_nothing_acknowledged_is_lost_when_the_leader_dies(tmp_path):
         await producing
         new = await serving_leader(brokers)
         assert new.raft.term > 1
-        # At most what was under way may have failed; a follower waits for the new leader.
+        # Only sends in flight may fail; the follower parks the others until there is a leader.
         assert len(acknowledged) > 390
         reader = TestClient(new.address)
         answer = await reader.pull("t", message_count_max=1000, bytes_max=4_000_000)
@@ -157,7 +157,7 @@ async def test_nothing_acknowledged_is_lost_when_the_leader_dies(tmp_path):
         await reader.close()
 
 
-async def test_during_an_election_requests_wait_and_then_end_definitely(tmp_path):
+async def test_without_a_leader_requests_wait_and_are_rejected_definitely(tmp_path):
     timing = {"forward_wait_s": 0.5}
     async with broker_group(tmp_path, timing=timing) as brokers:
         leader = await serving_leader(brokers)
@@ -172,7 +172,7 @@ async def test_during_an_election_requests_wait_and_then_end_definitely(tmp_path
         await client.close()
 
 
-async def test_a_leader_without_a_majority_says_unknown_then_refuses(tmp_path):
+async def test_a_leader_without_a_quorum_reports_unknown_then_rejects(tmp_path):
     async with broker_group(tmp_path, timing={"forward_wait_s": 0.3}) as brokers:
         leader = await serving_leader(brokers)
         client = TestClient(leader.address)
@@ -189,7 +189,7 @@ async def test_a_leader_without_a_majority_says_unknown_then_refuses(tmp_path):
         await client.close()
 
 
-async def test_a_leader_without_a_majority_does_not_tell_a_topics_settings_as_the_last(tmp_path):
+async def test_a_leader_without_a_quorum_rejects_linearizable_config_reads(tmp_path):
     async with broker_group(tmp_path, timing={"forward_wait_s": 0.3}) as brokers:
         leader = await serving_leader(brokers)
         client = TestClient(leader.address)
@@ -197,11 +197,11 @@ async def test_a_leader_without_a_majority_does_not_tell_a_topics_settings_as_th
         header = {"topic": "t", "dlNoForward": "1"}
         assert (await client.call(RequestCode.GET_TOPIC_CONFIG, header)).code == 0
         crash_others(brokers, leader)
-        # Others may have changed them meanwhile, for all that this replica can know.
+        # This replica cannot rule out that a new leader has changed the topic.
         assert leader.raft.is_serving
         answer = await client.call(RequestCode.GET_TOPIC_CONFIG, header)
         assert answer.code == ResponseCode.SERVICE_NOT_AVAILABLE
-        # Who asks any replica is told what this one knows.
+        # Without `dlNoForward`, the replica responds from its local state.
         answer = await client.call(RequestCode.GET_TOPIC_CONFIG, {"topic": "t"})
         assert answer.code == 0
         await client.close()
@@ -226,8 +226,8 @@ async def test_a_killed_replica_catches_up_after_its_restart(tmp_path):
         await client.close()
 
 
-async def test_directories_from_before_groups_could_change_are_opened(tmp_path):
-    """They have no members file; the group is then the one of `broker.toml`."""
+async def test_data_directories_without_a_members_file_are_opened(tmp_path):
+    """The membership then comes from `broker.toml`."""
 
     async with broker_group(tmp_path) as brokers:
         leader = await serving_leader(brokers)
@@ -255,7 +255,7 @@ async def test_directories_from_before_groups_could_change_are_opened(tmp_path):
         assert all(broker.failure is None for broker in brokers.values())
 
 
-async def test_runtime_information_names_the_members_of_now(tmp_path):
+async def test_runtime_info_lists_the_current_members(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await serving_leader(brokers)
         await leader.raft.changes.add("new", "127.0.0.1:1", "127.0.0.1:2")
@@ -314,7 +314,7 @@ async def test_nameservers_follow_the_leader(tmp_path, quick_registration):
     await nameserver.stop()
 
 
-async def test_a_restarted_nameserver_learns_of_the_broker_soon(tmp_path):
+async def test_a_broker_registers_promptly_with_a_restarted_nameserver(tmp_path):
     port = free_port()
     nameserver = NameserverServer(NameserverConfig(port=port))
     await nameserver.start()

@@ -1,4 +1,4 @@
-"""Who asks a replica whether it can be relied on gets an honest answer."""
+"""Tests of the broker's /live and /ready endpoints."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 
 class Asked:
-    """The health of a broker, asked over HTTP."""
+    """An HTTP health server for a broker, with a method to query it."""
 
     def __init__(self, broker):
         self.client = RemotingClient()
@@ -39,7 +39,7 @@ class Asked:
         return head[9:12], body.strip()
 
 
-def test_ready_is_who_votes_has_a_leader_and_has_caught_up(tmp_path, monkeypatch):
+def test_ready_requires_a_caught_up_voter_with_a_leader(tmp_path, monkeypatch):
     monkeypatch.setattr(health, "CATCH_UP_S", 0.2)
 
     async def run():
@@ -54,7 +54,7 @@ def test_ready_is_who_votes_has_a_leader_and_has_caught_up(tmp_path, monkeypatch
                         return await each.get(b"/ready") == ("200", "ready")
 
                     await until(ready, "ready")
-                # It gets entries, but does not apply them: a disk without room for the state.
+                # The follower replicates but does not apply, as with a full state disk.
                 monkeypatch.setattr(left.raft, "apply", lambda _entries: False)
                 client = Client(leader.address)
                 await client.create_topic("t", queues=1)

@@ -1,4 +1,4 @@
-"""Three real replicas: leadership on request, before a stop, and back to the preferred one."""
+"""Tests of leadership transfer: on request, at shutdown, on a full disk and by preference."""
 
 import asyncio
 
@@ -16,7 +16,7 @@ def other(brokers, leader):
     return next(broker for broker in brokers.values() if broker is not leader)
 
 
-async def test_an_admin_request_to_any_replica_moves_the_leadership(tmp_path):
+async def test_transfer_leader_works_through_any_replica(tmp_path):
     async with broker_group(tmp_path) as brokers:
         old = await serving_leader(brokers)
         target = other(brokers, old)
@@ -35,7 +35,7 @@ async def test_an_admin_request_to_any_replica_moves_the_leadership(tmp_path):
         await client.close()
 
 
-async def test_sends_go_on_through_a_planned_stop_of_the_leader(tmp_path):
+async def test_sends_continue_through_a_graceful_stop_of_the_leader(tmp_path):
     slow = {
         "heartbeat_ms": 100,
         "election_timeout_min_ms": 1500,
@@ -81,7 +81,7 @@ async def test_the_preferred_replica_leads_again_when_it_is_back(tmp_path):
         await until(lambda: brokers[preferred].raft.is_serving, "it leads again")
 
 
-async def test_a_leader_whose_disk_is_full_lets_another_replica_lead(tmp_path):
+async def test_a_leader_with_a_full_disk_transfers_leadership(tmp_path):
     timing = {"disk_check_s": 0.1, "drain_s": 0.5}
     async with broker_group(tmp_path, timing=timing) as brokers:
         leader = await serving_leader(brokers)

@@ -1,4 +1,4 @@
-"""A broker's process does not load large libraries before it needs them."""
+"""Tests that the broker process imports large libraries lazily."""
 
 import subprocess
 import sys
@@ -27,7 +27,7 @@ import cryptography.x509
 """
 
 
-def test_a_broker_that_has_started_has_loaded_none_of_them(tmp_path):
+def test_a_started_broker_has_imported_no_large_library(tmp_path):
     port = free_port_base(4)
     config = tmp_path / "broker.toml"
     config.write_text(f"""
@@ -42,7 +42,7 @@ def test_a_broker_that_has_started_has_loaded_none_of_them(tmp_path):
     assert subprocess.check_output([sys.executable, "-c", PROGRAM, config], text=True) == "[]\n"
 
 
-def test_the_first_sql_filter_is_compiled_while_clients_have_all_descriptors():
+def test_the_first_sql_filter_compiles_with_file_descriptors_exhausted():
     program = """
 import os, resource
 from broker.filters.sql import compile_sql

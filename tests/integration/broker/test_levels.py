@@ -1,4 +1,4 @@
-"""A group uses what is new in a program once all of its replicas run it."""
+"""Tests that a broker group raises its feature level only when all replicas support it."""
 
 import asyncio
 
@@ -17,7 +17,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-async def test_a_group_of_one_program_uses_all_of_it(tmp_path):
+async def test_a_fully_upgraded_group_reaches_the_newest_feature_level(tmp_path):
     async with broker_group(tmp_path) as brokers:
         await until(
             lambda: {b.store.level for b in brokers.values()} == {feature_levels.NEWEST},
@@ -25,7 +25,7 @@ async def test_a_group_of_one_program_uses_all_of_it(tmp_path):
         )
 
 
-def test_one_older_program_keeps_the_group_at_its_level(tmp_path, monkeypatch):
+def test_one_older_replica_holds_the_feature_level_back(tmp_path, monkeypatch):
     credentials = make_credentials("root")
     write_credentials(tmp_path / "own.toml", credentials)
     access = {"credentials": str(tmp_path / "own.toml")}
@@ -59,7 +59,7 @@ def test_one_older_program_keeps_the_group_at_its_level(tmp_path, monkeypatch):
     asyncio.run(main())
 
 
-def test_a_program_stops_at_what_only_a_newer_one_understands():
+def test_an_unsupported_feature_level_raises_an_error():
     feature_levels.check_level(feature_levels.NEWEST)
     with pytest.raises(StoreError, match="a newer program has written here"):
         feature_levels.check_level(feature_levels.NEWEST + 1)

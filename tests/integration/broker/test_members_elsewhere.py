@@ -1,4 +1,4 @@
-"""Members that are connected to one replica only are found through every other."""
+"""Tests that every replica finds clients that are connected to only one replica."""
 
 import pytest
 
@@ -11,18 +11,18 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 
 class AnsweringClient(TestClient):
-    """Says something about itself when it is asked."""
+    """A client that responds to every broker request with its running info."""
 
     def _on_request(self, connection, command):
         info = RunningInfo(properties={"who": command.ext["clientId"]})
         connection.reply(command, body=encode_running_info(info))
 
 
-async def test_whoever_is_asked_finds_a_member(tmp_path):
+async def test_every_replica_finds_a_client_of_another_replica(tmp_path):
     async with broker_group(tmp_path) as brokers:
         await serving_leader(brokers)
         one, *others = (broker.address for broker in brokers.values())
-        # Some clients have two connections to one replica; it is one member all the same.
+        # Some clients open two connections to a replica. They count as one member.
         older, member = AnsweringClient(one), AnsweringClient(one)
         for connection in (older, member):
             await connection.heartbeat("c", "g", {"t": "a"}, producers=["p"])

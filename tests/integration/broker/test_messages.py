@@ -1,4 +1,4 @@
-"""Sending and pulling against one real replica over a real socket."""
+"""Tests of sends and pulls against a single broker over a socket."""
 
 import asyncio
 import threading
@@ -25,7 +25,7 @@ def bodies(answer):
     return [message.body for message in iter_stored(answer.body)]
 
 
-async def test_what_was_sent_is_pulled_as_it_was(tmp_path):
+async def test_a_sent_message_is_pulled_unchanged(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         sent = await client.send(
             "orders",
@@ -72,7 +72,7 @@ async def test_what_was_sent_is_pulled_as_it_was(tmp_path):
         }
 
 
-async def test_the_long_header_and_a_missing_unique_key(tmp_path):
+async def test_a_v1_send_without_a_unique_key_is_assigned_one(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         header = SendMessageHeader(
             producer_group="p", topic="t", queue_id=-1, born_timestamp_ms=1, properties=""
@@ -87,7 +87,7 @@ async def test_the_long_header_and_a_missing_unique_key(tmp_path):
 
 
 @pytest.mark.parametrize("code", [RequestCode.SEND_BATCH_MESSAGE, RequestCode.SEND_MESSAGE_V2])
-async def test_a_batch_becomes_neighbours_in_one_queue(tmp_path, code):
+async def test_a_batch_gets_consecutive_offsets_in_one_queue(tmp_path, code):
     async with single_broker(tmp_path) as (_broker, client):
         messages = [
             Message("t", f"m{n}".encode(), tags="even" if n % 2 == 0 else "odd") for n in range(10)
@@ -108,7 +108,7 @@ async def test_a_batch_becomes_neighbours_in_one_queue(tmp_path, code):
         assert none.ext["nextBeginOffset"] == "10"
 
 
-async def test_many_producers_at_once_keep_queue_offsets_dense(tmp_path):
+async def test_concurrent_sends_leave_no_gaps_in_queue_offsets(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t", queues=2)
         sends = [client.send("t", b"%d" % n, queue_id=n % 2) for n in range(400)]
@@ -135,7 +135,7 @@ async def test_concurrent_first_sends_share_one_topic_creation(tmp_path):
         assert broker.raft.applied_index - before < 25
 
 
-async def test_pull_limits_count_and_bytes_but_never_give_nothing(tmp_path):
+async def test_a_pull_obeys_its_limits_but_returns_at_least_one_message(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await asyncio.gather(*(client.send("t", b"%02d" % n + bytes(10_000)) for n in range(5)))
         assert len(bodies(await client.pull("t", message_count_max=2))) == 2
@@ -147,7 +147,7 @@ async def test_pull_limits_count_and_bytes_but_never_give_nothing(tmp_path):
         assert bodies(await client.pull("big")) == [big]
 
 
-async def test_pull_offsets_outside_the_queue(tmp_path):
+async def test_a_pull_outside_the_queue_returns_the_nearest_valid_offset(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t")
         empty = await client.pull("t", 0)
@@ -166,7 +166,7 @@ async def test_pull_offsets_outside_the_queue(tmp_path):
             assert {"suggestWhichBrokerId", "minOffset", "maxOffset"} <= answer.ext.keys()
 
 
-async def test_a_waiting_pull_is_answered_by_the_message(tmp_path):
+async def test_a_long_poll_returns_when_a_message_arrives(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         waiting = asyncio.create_task(client.pull("t", 0, wait_ms=30_000))
@@ -178,7 +178,7 @@ async def test_a_waiting_pull_is_answered_by_the_message(tmp_path):
         assert len(parked) == 0
 
 
-async def test_a_waiting_pull_sleeps_through_what_its_filter_rejects(tmp_path):
+async def test_a_long_poll_ignores_messages_that_its_filter_rejects(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         waiting = asyncio.create_task(client.pull("t", 0, expression="b", wait_ms=30_000))
@@ -193,7 +193,7 @@ async def test_a_waiting_pull_sleeps_through_what_its_filter_rejects(tmp_path):
         assert pulled.ext["nextBeginOffset"] == "3"
 
 
-async def test_pulls_that_wait_at_one_place_each_get_what_they_asked_for(tmp_path):
+async def test_long_polls_at_one_offset_keep_their_own_filters_and_limits(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         wanted = {
@@ -224,7 +224,7 @@ async def test_pulls_that_wait_at_one_place_each_get_what_they_asked_for(tmp_pat
         assert found == {name: expected for name, (_, expected) in wanted.items()}
 
 
-async def test_a_waiting_pull_times_out_and_says_how_far_it_looked(tmp_path):
+async def test_a_long_poll_times_out_and_reports_the_scanned_offset(tmp_path):
     async with single_broker(tmp_path, clock=HeldClock()) as (broker, client):
         await client.create_topic("t")
         nothing = await client.pull("t", 0, wait_ms=50)
@@ -240,7 +240,7 @@ async def test_a_waiting_pull_times_out_and_says_how_far_it_looked(tmp_path):
         assert (pulled.code, pulled.ext["nextBeginOffset"]) == (20, "1")
 
 
-async def test_waiting_pulls_of_lost_connections_and_deleted_topics_go(tmp_path):
+async def test_long_polls_end_on_disconnect_and_on_topic_deletion(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         other = TestClient(client.address)
@@ -257,7 +257,7 @@ async def test_waiting_pulls_of_lost_connections_and_deleted_topics_go(tmp_path)
         assert len(parked) == 0
 
 
-async def test_stopping_answers_waiting_pulls(tmp_path):
+async def test_shutdown_completes_long_polls(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         waiting = asyncio.create_task(client.pull("t", 0, wait_ms=30_000))
@@ -305,7 +305,7 @@ REJECTED = [
 
 
 @pytest.mark.parametrize(("fields", "code"), REJECTED)
-async def test_bad_sends_are_refused_and_store_nothing(tmp_path, fields, code):
+async def test_invalid_sends_are_rejected_and_store_nothing(tmp_path, fields, code):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         applied = broker.raft.applied_index
@@ -318,7 +318,7 @@ async def test_bad_sends_are_refused_and_store_nothing(tmp_path, fields, code):
         assert (await client.send("t", b"fine")).ext["queueOffset"] == "0"
 
 
-async def test_permissions_hold(tmp_path):
+async def test_topic_permissions_and_pull_parameters_are_checked(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("readonly", permission=4)
         await client.create_topic("writeonly", permission=2)
@@ -335,7 +335,7 @@ async def test_permissions_hold(tmp_path):
         assert bad.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED
 
 
-async def test_without_auto_creation_unknown_topics_are_refused(tmp_path):
+async def test_without_auto_creation_unknown_topics_are_rejected(tmp_path):
     changes = {"auto_create_topics": False, "default_queue_count": 8}
     async with single_broker_without_template(tmp_path, **changes) as (_broker, client):
         assert (await client.send("fresh", b"x")).code == ResponseCode.TOPIC_NOT_EXIST
@@ -345,11 +345,11 @@ def single_broker_without_template(directory, **changes):
     return single_broker(directory, ready_topic="SELF_TEST_TOPIC", **changes)
 
 
-async def test_overload_is_answered_with_the_limit(tmp_path):
+async def test_overload_is_rejected_and_names_the_limit(tmp_path):
     limits = {"pending_bytes_max": 7 * 1024 * 1024}
     async with single_broker(tmp_path, limits=limits) as (broker, client):
         await client.create_topic("t")
-        # Nothing becomes durable before the limit is reached, however slowly sends arrive.
+        # Block syncs so that the limit is reached however slowly the sends arrive.
         disk_goes_on, sync = threading.Event(), broker._fs.sync
 
         def slow_sync(file):
@@ -371,7 +371,7 @@ async def test_overload_is_answered_with_the_limit(tmp_path):
         assert broker.store.queue_bounds(topic.topic_id, 0) == (0, stored)
 
 
-async def test_a_full_disk_refuses_writes_and_recovers(tmp_path):
+async def test_a_full_disk_rejects_writes_until_space_is_freed(tmp_path):
     timing = {"disk_check_s": 0.02}
     async with single_broker(tmp_path, timing=timing) as (broker, client):
         await client.send("t", b"before")
@@ -388,14 +388,14 @@ async def test_a_full_disk_refuses_writes_and_recovers(tmp_path):
         assert (await client.send("t", b"after")).code == 0
 
 
-async def test_unknown_codes_are_named(tmp_path):
+async def test_an_unknown_request_code_is_named_in_the_error(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         answer = await client.call(4711)
         assert answer.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
         assert answer.remark == " request type 4711 not supported"
 
 
-async def test_a_restart_keeps_everything(tmp_path):
+async def test_messages_survive_a_restart(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         for number in range(20):
             await client.send("t", b"%d" % number)
@@ -404,7 +404,7 @@ async def test_a_restart_keeps_everything(tmp_path):
         assert (await client.send("t", b"20")).ext["queueOffset"] == "20"
 
 
-async def test_properties_without_a_last_separator_and_with_broker_names(tmp_path):
+async def test_unterminated_properties_parse_and_reserved_ones_are_overridden(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         raw = encode_properties({"POP_CK": "receipt", "CLUSTER": "other", "a": "b"})
         ext = {"i": raw.decode().rstrip("\x02")}

@@ -1,4 +1,4 @@
-"""A message that keeps its id when it is sent again is stored once: 5.x clients number nothing."""
+"""Tests of deduplication by message id, for 5.x clients, which send no sequence numbers."""
 
 import asyncio
 import time
@@ -42,7 +42,7 @@ def place(answer):
 
 
 async def stored(client, topic="t"):
-    """The ids of a topic's messages."""
+    """Return the sorted ids of all messages in a topic."""
     found = []
     for queue_id in range(QUEUES):
         offset = 0
@@ -54,7 +54,7 @@ async def stored(client, topic="t"):
 
 
 async def replaced(brokers):
-    """Kills the leader; returns clients of the new one and of a follower."""
+    """Crash the leader; return clients for the new leader and a follower."""
     leader = await serving_leader(brokers)
     brokers.pop(leader.config.replica_id)
     leader.raft.crash()
@@ -64,19 +64,19 @@ async def replaced(brokers):
     return TestClient(successor.address), TestClient(follower.address)
 
 
-async def test_an_id_is_stored_once_whoever_leads_and_whoever_is_asked(tmp_path):
+async def test_an_id_is_stored_once_across_leaders_and_replicas(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await ready_leader(brokers)
         client = TestClient(leader.address)
         await client.create_topic("t", QUEUES)
         await client.create_topic("u", QUEUES)
-        long = "L" * 200  # longer than the index holds
+        long = "L" * 200  # longer than an index key
         first = [await send(client, key) for key in ("A", "B", long)]
         again = [await send(client, key) for key in ("B", "A", long)]
         assert [place(a) for a in first] == [place(again[1]), place(again[0]), place(again[2])]
         assert {a.ext["dlDeduplicated"] for a in first} == {"0"}
         assert {a.ext["dlDeduplicated"] for a in again} == {"1"}
-        await send(client, "A", topic="u")  # another topic, another message
+        await send(client, "A", topic="u")  # ids are scoped to a topic
         await client.close()
 
         client, follower = await replaced(brokers)
@@ -89,7 +89,7 @@ async def test_an_id_is_stored_once_whoever_leads_and_whoever_is_asked(tmp_path)
         await follower.close()
 
 
-async def test_a_message_in_the_form_of_the_go_client_is_stored_once_too(tmp_path):
+async def test_a_v1_send_from_the_go_client_is_deduplicated(tmp_path):
     fields = {"producerGroup": "p", "topic": "t", "queueId": 0, "bornTimestamp": 1, **ONCE}
     fields["properties"] = encode_properties({"UNIQ_KEY": "A"}).decode()
     async with single_broker(tmp_path) as (_, client):
@@ -100,7 +100,7 @@ async def test_a_message_in_the_form_of_the_go_client_is_stored_once_too(tmp_pat
         assert await stored(client) == ["A"]
 
 
-async def test_attempts_at_the_same_time_and_over_several_replicas_store_once(tmp_path):
+async def test_concurrent_attempts_through_several_replicas_store_once(tmp_path):
     async with broker_group(tmp_path) as brokers:
         await ready_leader(brokers)
         clients = [TestClient(broker.address) for broker in brokers.values()]
@@ -112,7 +112,7 @@ async def test_attempts_at_the_same_time_and_over_several_replicas_store_once(tm
             marks = Counter(answer.ext["dlDeduplicated"] for answer in answers)
             assert marks == {"0": 1, "1": len(attempts) - 1}
 
-        async def all_once():  # on a follower a little later
+        async def all_once():  # a follower applies slightly later
             return await stored(clients[0]) == sorted(f"K{number}" for number in range(20))
 
         await until(all_once, "each is there once")
@@ -120,7 +120,7 @@ async def test_attempts_at_the_same_time_and_over_several_replicas_store_once(tm
             await client.close()
 
 
-async def test_a_message_that_waits_is_known_until_and_after_its_time(tmp_path):
+async def test_a_delayed_message_is_deduplicated_before_and_after_delivery(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await ready_leader(brokers)
         await until(lambda: leader.store.topic(PARKING), "delays are possible")
@@ -146,7 +146,7 @@ async def test_a_message_that_waits_is_known_until_and_after_its_time(tmp_path):
         await follower.close()
 
 
-async def test_a_half_message_opens_one_transaction_and_nobody_else_finds_it(tmp_path):
+async def test_a_half_message_is_deduplicated_and_hidden_from_queries(tmp_path):
     async with broker_group(tmp_path) as brokers:
         leader = await ready_leader(brokers)
         client = TestClient(leader.address)
@@ -175,7 +175,7 @@ async def test_a_half_message_opens_one_transaction_and_nobody_else_finds_it(tmp
         await follower.close()
 
 
-async def test_messages_without_that_promise_are_stored_as_often_as_they_come(tmp_path):
+async def test_sends_without_dl_once_are_not_deduplicated(tmp_path):
     async with broker_group(tmp_path, count=1) as brokers:
         client = TestClient((await ready_leader(brokers)).address)
         await client.create_topic("t", 1)

@@ -1,4 +1,4 @@
-"""Prometheus metrics over HTTP, from a real replica."""
+"""Tests of the broker's Prometheus metrics and their HTTP server."""
 
 import asyncio
 import math
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-def test_what_passes_through_is_shown(tmp_path):
+def test_metrics_reflect_sends_pulls_and_lag(tmp_path):
     async def run():
         clock = HeldClock()
         async with single_broker(tmp_path, metrics_port=0, clock=clock) as (broker, client):
@@ -28,7 +28,7 @@ def test_what_passes_through_is_shown(tmp_path):
             for _ in range(3):
                 assert (await client.send("t", b"12345")).code == 0
             clock.hold()
-            clock.advance(1)  # on a fast machine nothing would be old yet
+            clock.advance(1)  # otherwise the message age can be 0 on a fast machine
             assert (await client.pull("t", group="g")).code == 0
             place = {"consumerGroup": "g", "topic": "t", "queueId": 0, "commitOffset": 2}
             assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, place)).code == 0
@@ -62,7 +62,7 @@ def test_what_passes_through_is_shown(tmp_path):
     asyncio.run(run())
 
 
-def test_refusals_are_counted(tmp_path):
+def test_quota_rejections_are_counted(tmp_path):
     async def run():
         clock = HeldClock()
         async with single_broker(tmp_path, metrics_port=0, clock=clock) as (broker, client):
@@ -81,7 +81,7 @@ def test_refusals_are_counted(tmp_path):
     asyncio.run(run())
 
 
-def test_followers_show_themselves_and_the_leader_their_lag(tmp_path):
+def test_only_the_leader_reports_follower_and_consumer_lag(tmp_path):
     async def run():
         async with broker_group(tmp_path, metrics_port=0) as brokers:
             leader = await serving_leader(brokers)
@@ -113,7 +113,7 @@ def test_followers_show_themselves_and_the_leader_their_lag(tmp_path):
         (b"x" * (HEAD_BYTES_MAX + 10), ""),
     ],
 )
-def test_other_requests(tmp_path, request_, status):
+def test_other_http_requests_get_the_expected_status(tmp_path, request_, status):
     async def run():
         async with single_broker(tmp_path, metrics_port=0) as (broker, _client):
             try:
@@ -127,7 +127,7 @@ def test_other_requests(tmp_path, request_, status):
     asyncio.run(run())
 
 
-def test_metrics_take_a_token_and_health_takes_none(tmp_path):
+def test_metrics_require_a_token_and_health_checks_do_not(tmp_path):
     token = tmp_path / "token"
     write_file(token, b"the first token\n")
 
@@ -154,7 +154,7 @@ def test_metrics_take_a_token_and_health_takes_none(tmp_path):
             write_whole(token, b"the second token")
             assert await code(b"Authorization: Bearer the first token\r\n") == "401"
             assert await code(b"Authorization: Bearer the second token\r\n") == "200"
-            write_whole(token, b"")  # half-way through a change
+            write_whole(token, b"")  # the file is being rewritten
             assert await code(b"Authorization: Bearer the second token\r\n") == "200"
 
     asyncio.run(run())
@@ -164,9 +164,7 @@ def test_metrics_take_a_token_and_health_takes_none(tmp_path):
     ("content", "mode", "why"),
     [(b"a token to read", 0o644, "chmod 600"), (b"short", 0o600, "at least"), (None, 0, "read")],
 )
-def test_a_token_file_that_is_of_no_use_keeps_the_broker_from_starting(
-    tmp_path, content, mode, why
-):
+def test_an_unusable_token_file_prevents_startup(tmp_path, content, mode, why):
     token = tmp_path / "token"
     if content is not None:
         token.write_bytes(content)
@@ -180,8 +178,8 @@ def test_a_token_file_that_is_of_no_use_keeps_the_broker_from_starting(
         asyncio.run(run())
 
 
-def test_many_topics_are_shown_in_pieces(tmp_path):
-    """A scrape may not keep a leader from its followers for long."""
+def test_metrics_for_many_topics_are_rendered_in_chunks(tmp_path):
+    """A scrape must not block the leader's event loop and delay replication."""
     count = 2 * SAMPLES_AT_ONCE + 1
 
     async def run():
@@ -200,7 +198,7 @@ def test_many_topics_are_shown_in_pieces(tmp_path):
     asyncio.run(run())
 
 
-def test_others_run_between_the_pieces():
+def test_other_tasks_run_between_chunks():
     turns = 0
 
     async def run():
@@ -225,7 +223,7 @@ def test_others_run_between_the_pieces():
     asyncio.run(run())
 
 
-def test_a_scraper_that_does_not_read_costs_nothing_for_long(monkeypatch):
+def test_a_scraper_that_does_not_read_is_disconnected(monkeypatch):
     monkeypatch.setattr("broker.monitoring.metrics_server.REQUEST_S", 0.2)
 
     async def run():
@@ -251,7 +249,7 @@ def test_a_scraper_that_does_not_read_costs_nothing_for_long(monkeypatch):
     asyncio.run(run())
 
 
-def test_without_a_port_nothing_listens_and_a_taken_one_is_an_error(tmp_path):
+def test_the_metrics_port_is_optional_and_a_port_in_use_is_an_error(tmp_path):
     async def run():
         async with single_broker(tmp_path / "a") as (broker, _client):
             assert broker.metrics_port == 0

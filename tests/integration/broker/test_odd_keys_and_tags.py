@@ -1,4 +1,4 @@
-"""Keys and tags with blanks in odd places: refused when sent, or found."""
+"""Tests that the broker can look up keys and tags that contain unusual whitespace."""
 
 from dledger import AsyncAdmin, AsyncProducer, AsyncPullConsumer, ConsumeFrom, Message
 from dledger.testing import AsyncLocalCluster
@@ -7,7 +7,7 @@ KEYS = ["订单\u300017", "12\u00a0345,00", "row\t7", "line\n7", "\u2003wide"]
 TAGS = [" created", "created\n", "\u3000created", "création 🎉", "\t"]
 
 
-async def test_what_was_accepted_is_found():
+async def test_keys_and_tags_with_unusual_whitespace_are_found():
     async with AsyncLocalCluster(replicas=1) as cluster:
         await cluster.create_topic("t", queue_count=1)
         place = {"nameserver": cluster.nameserver}

@@ -1,4 +1,4 @@
-"""Resetting and cloning offsets on real replicas: with members online, offline, and fail-over."""
+"""Tests of offset resets and cloning, with online and offline consumers and failover."""
 
 import asyncio
 import sys
@@ -28,7 +28,7 @@ async def fill(group, count=20):
                 await producer.send(Message("t", b"%d" % number), queue=queue)
 
 
-async def test_the_old_position_of_a_member_does_not_come_back(tmp_path):
+async def test_a_reset_ignores_stale_commits_until_a_member_follows_it(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=1)
         for number in range(10):
@@ -81,14 +81,14 @@ async def test_the_old_position_of_a_member_does_not_come_back(tmp_path):
             ({"topic": "absent"}, ResponseCode.TOPIC_NOT_EXIST),
             ({"queueId": 5}, ResponseCode.INVALID_PARAMETER),
             ({"queueId": 0, "offset": 11}, ResponseCode.INVALID_PARAMETER),
-            ({"offset": 1}, 0),  # one queue only
+            ({"offset": 1}, 0),  # applies to a single queue only
             ({"group": "bad group"}, ResponseCode.INVALID_PARAMETER),
         ):
             assert (await client.call(RESET, {**fields, **wrong})).code == code
 
 
 async def test_a_commit_from_just_before_a_reset_does_not_undo_it(tmp_path):
-    """It is gathered with others for a while, and must not get into the log behind the reset."""
+    """The commit waits in a batch and must not reach the log after the reset."""
 
     timing = {"offset_gather_ms": 60_000.0}
     async with single_broker(tmp_path, timing=timing) as (broker, client):
@@ -110,8 +110,8 @@ async def test_a_commit_from_just_before_a_reset_does_not_undo_it(tmp_path):
         assert answer.ext["offset"] == "0"
 
 
-async def test_nor_does_it_while_the_leadership_is_handed_over(tmp_path):
-    """The reset is handed on at once; the commit must not stay behind, waiting for others."""
+async def test_a_batched_commit_does_not_undo_a_reset_after_leader_transfer(tmp_path):
+    """The reset is forwarded immediately, so the commit must not remain in its batch."""
 
     async with broker_group(tmp_path) as brokers:
         leader = await ready_leader(brokers)
@@ -136,8 +136,8 @@ async def test_nor_does_it_while_the_leadership_is_handed_over(tmp_path):
         await client.close()
 
 
-async def test_a_pull_takes_no_offset_back(tmp_path):
-    """It may come on another way than a later commit. Who wants to go back commits."""
+async def test_a_commit_in_a_pull_never_lowers_the_offset(tmp_path):
+    """A pull can arrive after a later commit. Only an explicit commit moves back."""
 
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=1)
@@ -161,7 +161,7 @@ async def test_a_pull_takes_no_offset_back(tmp_path):
         assert await offset_after(pulled=5) == 5
 
 
-async def test_a_member_forgets_what_it_has_read_when_it_is_moved_to_the_end(tmp_path):
+async def test_a_reset_to_latest_discards_prefetched_messages(tmp_path):
     async with cluster(tmp_path, count=1) as group:
         await fill(group, 30)
         admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)
@@ -175,7 +175,7 @@ async def test_a_member_forgets_what_it_has_read_when_it_is_moved_to_the_end(tmp
                     await admin.reset_offsets("cg", "t", ConsumeFrom.LATEST)
                     moved.set()
                 elif moved.is_set() and message.body != b"new":
-                    await asyncio.sleep(0.05)  # so that it cannot get through the backlog
+                    await asyncio.sleep(0.05)  # too slow to finish the backlog
 
             task = asyncio.create_task(consumer.run(handle))
             await moved.wait()
@@ -190,7 +190,7 @@ async def test_a_member_forgets_what_it_has_read_when_it_is_moved_to_the_end(tmp
             assert [await admin.committed("cg", queue) for queue in QUEUES] == [31, 31]
 
 
-async def test_members_online_follow_also_after_the_death_of_the_leader(tmp_path):
+async def test_online_members_follow_resets_before_and_after_failover(tmp_path):
     async with cluster(tmp_path) as group:
         await fill(group)
         admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)
@@ -231,8 +231,8 @@ async def test_members_online_follow_also_after_the_death_of_the_leader(tmp_path
         await admin.close()
 
 
-async def test_a_broker_that_pushes_a_reset_is_followed(tmp_path):
-    """As brokers of RocketMQ do that have no pending resets of their own."""
+async def test_a_consumer_follows_a_reset_pushed_by_the_broker(tmp_path):
+    """RocketMQ brokers without server-side resets push the offsets to the client."""
 
     async with cluster(tmp_path, count=1) as group:
         await fill(group)
@@ -263,7 +263,7 @@ async def test_a_broker_that_pushes_a_reset_is_followed(tmp_path):
         await consumer.close()
 
 
-async def test_groups_that_are_not_there_are_moved_and_cloned(tmp_path):
+async def test_offsets_of_offline_groups_are_reset_and_cloned(tmp_path):
     async with cluster(tmp_path, count=1) as group:
         await fill(group)
         admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)

@@ -1,4 +1,4 @@
-"""Ordered consumption on three real replicas: strict order through rebalance and fail-over."""
+"""Tests of queue locks and ordered consumption through rebalances and failover."""
 
 import asyncio
 from collections import Counter, defaultdict
@@ -30,7 +30,7 @@ async def locked(client, client_id, *queue_ids, code=RequestCode.LOCK_BATCH_MQ):
     return []
 
 
-def test_an_old_owner_is_fenced_through_fail_over(tmp_path):
+def test_queue_locks_survive_failover(tmp_path):
     async def run():
         async with cluster(tmp_path) as group:
             await group.create_topic("t", queues=2)
@@ -40,7 +40,7 @@ def test_an_old_owner_is_fenced_through_fail_over(tmp_path):
             await client.close()
             await group.kill_leader()
             follower = next(b for b in group.brokers.values() if not b.raft.is_serving)
-            client = TestClient(follower.address)  # forwards
+            client = TestClient(follower.address)  # forwards to the leader
             assert await locked(client, "b", 0, 1) == []
             assert await locked(client, "a", 0) == [0]
             await locked(client, "a", 0, code=RequestCode.UNLOCK_BATCH_MQ)
@@ -53,8 +53,8 @@ def test_an_old_owner_is_fenced_through_fail_over(tmp_path):
     asyncio.run(run())
 
 
-def test_what_java_gives_up_in_order_is_dead_at_once(tmp_path):
-    """Its ordered consumers send a message back only when they have tried it often enough."""
+def test_a_send_back_from_an_ordered_java_consumer_is_dead_lettered(tmp_path):
+    """Ordered Java consumers send a message back only after their last attempt."""
 
     async def run():
         async with single_broker(tmp_path, ready_topic="SCHEDULE_TOPIC_XXXX") as (broker, client):
@@ -74,7 +74,7 @@ def test_what_java_gives_up_in_order_is_dead_at_once(tmp_path):
 
 
 class Record:
-    """What members saw; handlers that overlap in one queue are noted."""
+    """A record of consumed messages and of handlers that overlap on one queue."""
 
     def __init__(self):
         self.seen = defaultdict(list)
@@ -104,7 +104,7 @@ class Record:
         return sum(len(numbers) for numbers in self.seen.values())
 
 
-def test_order_is_strict_under_rebalance_and_fail_over(tmp_path):
+def test_order_is_strict_under_rebalance_and_failover(tmp_path):
     async def run():
         async with cluster(tmp_path) as group, group.producer() as producer:
             await group.create_topic("t", queues=4)
@@ -145,8 +145,8 @@ def test_order_is_strict_under_rebalance_and_fail_over(tmp_path):
             await second.close()
             await asyncio.gather(*tasks)
             assert record.overlaps == []
-            # Leaving and taking over commits before it unlocks: nothing comes twice. (What the
-            # producer stored twice while the leader died are two messages.)
+            # A member commits before it unlocks, so no offset is delivered twice. A send that was
+            # duplicated during the failover has two offsets.
             for queue in range(4):
                 found = record.offsets[queue]
                 assert found == list(range(len(found))), found
@@ -154,7 +154,7 @@ def test_order_is_strict_under_rebalance_and_fail_over(tmp_path):
     asyncio.run(run())
 
 
-def test_a_failing_message_holds_up_its_queue_only(tmp_path):
+def test_a_failing_message_blocks_only_its_own_queue(tmp_path):
     async def run():
         async with cluster(tmp_path, count=1) as group, group.producer() as producer:
             await group.create_topic("t", queues=2)
@@ -182,7 +182,7 @@ def test_a_failing_message_holds_up_its_queue_only(tmp_path):
     asyncio.run(run())
 
 
-def test_who_loses_the_lock_stops(tmp_path):
+def test_a_consumer_that_loses_its_lock_stops_consuming(tmp_path):
     async def run():
         async with cluster(tmp_path, count=1) as group, group.producer() as producer:
             await group.create_topic("t", queues=1)
@@ -198,13 +198,13 @@ def test_who_loses_the_lock_stops(tmp_path):
             message = await consumer.poll(10)
             assert message.body == b"0"
             own = consumer._session.client_id
-            while await locked(client, "stranger", 0) != [0]:  # it may renew its lock in between
+            while await locked(client, "stranger", 0) != [0]:  # the consumer may renew its lock
                 await locked(client, own, 0, code=RequestCode.UNLOCK_BATCH_MQ)
             await until(lambda: consumer.assignment == [], "it notices at its next renewal")
             await producer.send(Message("t", b"1"))
             assert await consumer.poll(0.5) is None
             await locked(client, "stranger", 0, code=RequestCode.UNLOCK_BATCH_MQ)
-            # The first was not committed by a member without a lock: it comes again, then the next.
+            # The member could not commit without the lock, so the first message is redelivered.
             bodies = [(await consumer.poll(10)).body for _ in range(2)]
             assert bodies == [b"0", b"1"]
             await consumer.close()
@@ -215,9 +215,7 @@ def test_who_loses_the_lock_stops(tmp_path):
 
 
 @pytest.mark.parametrize("lost", [1, 1000], ids=["repeated", "never answered"])
-def test_an_unlock_that_arrives_late_does_not_free_what_was_locked_again(
-    tmp_path, monkeypatch, lost
-):
+def test_a_late_unlock_does_not_release_a_reacquired_lock(tmp_path, monkeypatch, lost):
     queues = [MessageQueue("t", "broker-a", number) for number in (0, 1)]
     late = []
 

@@ -1,10 +1,10 @@
-"""A commit that a reset has overtaken stays without effect."""
+"""Tests that the broker discards an offset commit that a reset has made stale."""
 
 from dledger.codes import EXT_ONLY, ONLY_HIGHER, RequestCode
 from tests.support.brokers import single_broker
 
 
-async def test_the_commit_of_a_member_that_follows_does_not_bring_it_back(tmp_path, monkeypatch):
+async def test_following_a_reset_does_not_revive_a_stale_commit(tmp_path, monkeypatch):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=1)
         reset = {"group": "g", "topic": "t", "timestamp": "0", "isForce": "true"}
@@ -12,7 +12,7 @@ async def test_the_commit_of_a_member_that_follows_does_not_bring_it_back(tmp_pa
         handle = broker._dispatcher.handle
 
         def behind_an_old_commit(connection, command):
-            broker._parts.commits.add("g", "t", 0, 100)  # taken while the reset was replicated
+            broker._parts.commits.add("g", "t", 0, 100)  # accepted while the reset replicated
             handle(connection, command)
 
         monkeypatch.setattr(broker._dispatcher, "handle", behind_an_old_commit)

@@ -1,4 +1,4 @@
-"""Popping over sockets: one broker, raw requests."""
+"""Tests of the broker's pop consumption, using raw requests over sockets."""
 
 import asyncio
 import base64
@@ -44,7 +44,7 @@ async def send(client, *texts, topic="t", queue_id=0, tag=None):
         assert answer.code == 0, answer.remark
 
 
-def test_what_is_acknowledged_never_comes_again_and_the_rest_does(tmp_path):
+def test_only_unacked_messages_are_redelivered(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, "a", "b", "c")
         broker._clock.hold()
@@ -73,7 +73,7 @@ async def pops_waiting(client, count):
     return answer.ext["pollingNum"] == str(count)
 
 
-def test_a_waiting_pop_gets_the_message_when_it_comes(tmp_path):
+def test_a_waiting_pop_returns_when_a_message_arrives(tmp_path):
     async def scenario(broker, client, popper):
         waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
         await until(lambda: pops_waiting(client, 1), "the pop waits")
@@ -84,7 +84,7 @@ def test_a_waiting_pop_gets_the_message_when_it_comes(tmp_path):
     with_broker(tmp_path, scenario, queues=2)
 
 
-def test_a_pop_of_a_lost_connection_waits_no_longer(tmp_path):
+def test_a_waiting_pop_is_dropped_on_disconnect(tmp_path):
     async def scenario(broker, client, popper):
         other = TestClient(client.address)
         waiting = asyncio.create_task(Popper(other, "t").pop(poll_ms=60_000))
@@ -97,7 +97,7 @@ def test_a_pop_of_a_lost_connection_waits_no_longer(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_many_waiting_consumers_share_what_comes(tmp_path):
+def test_waiting_pops_share_incoming_messages(tmp_path):
     async def scenario(broker, client, popper):
         tasks = [asyncio.create_task(popper.pop(poll_ms=20_000, count=1)) for _ in range(8)]
         await asyncio.sleep(0)
@@ -108,7 +108,7 @@ def test_many_waiting_consumers_share_what_comes(tmp_path):
     with_broker(tmp_path, scenario, queues=2)
 
 
-def test_who_gives_up_what_is_done_hears_so_only_from_a_leader(tmp_path, monkeypatch):
+def test_dead_lettering_an_acked_message_requires_confirmed_leadership(tmp_path, monkeypatch):
     async def scenario(broker, client, popper):
         await send(client, "x")
         ((_, handle),) = await popper.pop()
@@ -126,7 +126,7 @@ def test_who_gives_up_what_is_done_hears_so_only_from_a_leader(tmp_path, monkeyp
     with_broker(tmp_path, scenario)
 
 
-def test_a_message_finds_the_one_who_wants_it_among_those_who_wait(tmp_path):
+def test_a_message_goes_to_the_waiting_pop_whose_filter_matches(tmp_path):
     async def scenario(broker, client, popper):
         tasks = {}
         for count, tag in enumerate("abc", 1):
@@ -139,7 +139,7 @@ def test_a_message_finds_the_one_who_wants_it_among_those_who_wait(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_a_pop_whose_leader_is_replaced_is_handed_on(tmp_path, monkeypatch):
+def test_a_pop_is_retried_after_a_not_leader_error(tmp_path, monkeypatch):
     async def scenario(broker, client, popper):
         await send(client, "x")
         propose, refused = broker.raft.propose, []
@@ -158,7 +158,7 @@ def test_a_pop_whose_leader_is_replaced_is_handed_on(tmp_path, monkeypatch):
     with_broker(tmp_path, scenario)
 
 
-def test_who_waits_for_less_long_is_answered_sooner(tmp_path):
+def test_a_shorter_poll_times_out_before_an_earlier_longer_one(tmp_path):
     async def scenario(broker, client, popper):
         patient = asyncio.create_task(popper.pop(poll_ms=60_000))
         await until(lambda: pops_waiting(client, 1), "the pop waits")
@@ -170,7 +170,7 @@ def test_who_waits_for_less_long_is_answered_sooner(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_what_comes_at_once_is_for_all_who_wait(tmp_path):
+def test_concurrent_messages_wake_all_waiting_pops(tmp_path):
     async def scenario(broker, client, popper):
         tasks = [asyncio.create_task(popper.pop(poll_ms=20_000, count=1)) for _ in range(3)]
         await until(lambda: pops_waiting(client, 3), "the pops wait")
@@ -181,7 +181,7 @@ def test_what_comes_at_once_is_for_all_who_wait(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_an_answer_says_how_much_is_left_and_for_how_long_it_holds(tmp_path):
+def test_a_pop_response_reports_the_backlog_and_invisible_time(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, *"abcde")
         answer = await popper.ask(count=2, invisible_ms=50_000)
@@ -190,7 +190,7 @@ def test_an_answer_says_how_much_is_left_and_for_how_long_it_holds(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_queues_are_popped_together_and_groups_apart(tmp_path):
+def test_a_pop_spans_queues_and_groups_are_independent(tmp_path):
     async def scenario(broker, client, popper):
         for queue_id in range(4):
             await send(client, f"{queue_id}", queue_id=queue_id)
@@ -205,7 +205,7 @@ def test_queues_are_popped_together_and_groups_apart(tmp_path):
     with_broker(tmp_path, scenario, queues=4)
 
 
-def test_filters(tmp_path):
+def test_pops_apply_tag_and_sql_filters(tmp_path):
     async def scenario(broker, client, popper):
         for number in range(6):
             await send(client, f"{number}", tag="even" if number % 2 == 0 else "odd")
@@ -224,7 +224,7 @@ def test_filters(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_changing_the_time(tmp_path):
+def test_changing_the_invisible_time_extends_or_ends_the_lease(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, "a", "b")
         broker._clock.hold()
@@ -243,7 +243,7 @@ def test_changing_the_time(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_batches_of_acknowledgements(tmp_path):
+def test_batch_acks_advance_the_offset_and_report_stale_handles(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, *"abcdefghij")
         found = await popper.pop(invisible_ms=60_000)
@@ -276,7 +276,7 @@ def test_batches_of_acknowledgements(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_in_order_nothing_comes_while_something_is_out(tmp_path):
+def test_an_ordered_pop_is_blocked_by_unacked_messages(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, "a", "b", "c")
         found = await popper.pop(count=2, order=True, attempt_id="1")
@@ -294,7 +294,7 @@ def test_in_order_nothing_comes_while_something_is_out(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_too_many_deliveries_end_among_the_dead_letters(tmp_path):
+def test_a_message_is_dead_lettered_after_too_many_deliveries(tmp_path):
     async def scenario(broker, client, popper):
         await retry_at_most(client, 2)
         await send(client, "bad", tag="T")
@@ -322,7 +322,7 @@ async def retry_at_most(client, times):
     await client.call(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, None, group)
 
 
-def test_what_cannot_become_a_dead_letter_does_not_stand_before_others(tmp_path, monkeypatch):
+def test_failed_dead_lettering_does_not_block_other_messages(tmp_path, monkeypatch):
     monkeypatch.setattr(pop_choice, "RUNS_SEEN_MAX", 2)
 
     def refuse(*_arguments):
@@ -339,13 +339,13 @@ def test_what_cannot_become_a_dead_letter_does_not_stand_before_others(tmp_path,
             ((_, handles[number]),) = await popper.pop(count=1)
         for handle in handles:
             assert await popper.change(handle, 0)
-        # The first two were given out too often.
+        # The first two messages have exceeded the redelivery limit.
         assert bodies(await popper.pop(poll_ms=5000)) == ["c"]
 
     with_broker(tmp_path, scenario)
 
 
-def test_what_a_consumer_is_keeping_does_not_become_a_dead_letter(tmp_path):
+def test_a_message_with_a_renewal_in_flight_is_not_dead_lettered(tmp_path):
     async def scenario(broker, client, popper):
         await retry_at_most(client, 0)
         await send(client, "a")
@@ -356,7 +356,7 @@ def test_what_a_consumer_is_keeping_does_not_become_a_dead_letter(tmp_path):
         keeping = asyncio.create_task(popper.change(handle, 60_000))
         await until(lambda: held.proposals, "the change is under way")
         other = TestClient(client.address)
-        broker._clock.advance(0.1)  # its time is over
+        broker._clock.advance(0.1)  # the lease expires
         assert await Popper(other, "t").pop() == []
         held.release()
         assert await popper.ack(await keeping) == 0
@@ -367,7 +367,7 @@ def test_what_a_consumer_is_keeping_does_not_become_a_dead_letter(tmp_path):
 
 
 class HeldRaft:
-    """What is proposed through it waits until the test lets it go."""
+    """A Raft proxy that delays proposals until `release` is called."""
 
     def __init__(self, raft):
         self._raft = raft
@@ -384,7 +384,7 @@ class HeldRaft:
             self._raft.propose(command, callback)
 
 
-def test_a_dead_letter_without_room_for_its_story(tmp_path):
+def test_a_dead_letter_omits_its_history_if_properties_are_full(tmp_path):
     async def scenario(broker, client, popper):
         await retry_at_most(client, 0)
         properties = {f"p{number}": "x" * 8000 for number in range(4)}
@@ -402,7 +402,7 @@ def test_a_dead_letter_without_room_for_its_story(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_a_group_goes_from_pulling_to_popping_and_back(tmp_path):
+def test_a_group_switches_between_pull_and_pop(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, *"abcdef")
         commit = {"consumerGroup": "g", "topic": "t", "queueId": "0"}
@@ -420,7 +420,7 @@ def test_a_group_goes_from_pulling_to_popping_and_back(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_where_a_group_begins(tmp_path):
+def test_init_mode_selects_the_initial_offset(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, "old")
         newest = Popper(client, "t", group="n")
@@ -432,7 +432,7 @@ def test_where_a_group_begins(tmp_path):
     with_broker(tmp_path, scenario, young_queue_bytes=0)
 
 
-def test_notification_and_peek(tmp_path):
+def test_notification_and_peek_do_not_consume_messages(tmp_path):
     async def scenario(broker, client, popper):
         assert not await popper.has_messages()
         waiting = asyncio.create_task(popper.has_messages(poll_ms=20_000))
@@ -459,7 +459,7 @@ def test_notification_and_peek(tmp_path):
         ({"exp": "||"}, 23),
     ],
 )
-def test_bad_pops_are_refused(tmp_path, change, code):
+def test_invalid_pops_are_rejected(tmp_path, change, code):
     async def scenario(broker, client, popper):
         answer = await popper.ask(ext=change)
         assert answer.code == code, answer.remark
@@ -482,7 +482,7 @@ def test_a_deleted_topic_ends_waiting_pops_and_their_state(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_a_reset_moves_popping_at_once(tmp_path):
+def test_a_reset_applies_to_pops_immediately(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, "a", "b")
         for _, handle in await popper.pop():
@@ -500,7 +500,7 @@ def test_a_reset_moves_popping_at_once(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_a_reset_to_where_the_group_is_brings_what_lies_above_again(tmp_path):
+def test_a_reset_to_the_committed_offset_redelivers_acked_messages(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, "a", "b", "c")
         found = await popper.pop()
@@ -523,7 +523,7 @@ def test_a_reset_to_where_the_group_is_brings_what_lies_above_again(tmp_path):
     [{"expression": "new"}, {"expression": "TAGS = 'new'", "expression_type": "SQL92"}],
     ids=["tag", "SQL"],
 )
-def test_what_lies_behind_many_unwanted_messages_is_found(tmp_path, monkeypatch, wish):
+def test_a_filtered_pop_finds_a_match_beyond_the_scan_limit(tmp_path, monkeypatch, wish):
     for name in ("UNITS_SCANNED_MAX", "MESSAGES_TESTED_MAX"):
         monkeypatch.setattr(pop_choice, name, 2)
     monkeypatch.setattr(request_state, "SKIPPED_WORTH", 2)
@@ -542,7 +542,7 @@ def test_what_lies_behind_many_unwanted_messages_is_found(tmp_path, monkeypatch,
     with_broker(tmp_path, scenario)
 
 
-def test_a_waiting_pop_sees_queues_that_the_topic_gets_meanwhile(tmp_path):
+def test_a_waiting_pop_sees_newly_added_queues(tmp_path):
     async def scenario(broker, client, popper):
         waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
         await until(lambda: broker._parts.pops._polls.topic_ids(), "the pop waits")
@@ -555,7 +555,7 @@ def test_a_waiting_pop_sees_queues_that_the_topic_gets_meanwhile(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_what_is_acknowledged_makes_room_for_what_is_new(tmp_path, monkeypatch):
+def test_an_ack_frees_capacity_for_a_waiting_pop(tmp_path, monkeypatch):
     monkeypatch.setattr(pop_choice, "RUNS_MAX", 1)
 
     async def scenario(broker, client, popper):
@@ -569,7 +569,7 @@ def test_what_is_acknowledged_makes_room_for_what_is_new(tmp_path, monkeypatch):
     with_broker(tmp_path, scenario)
 
 
-def test_a_follower_hands_pops_on_and_the_next_leader_knows_what_is_out(tmp_path):
+def test_followers_forward_pops_and_leases_survive_leader_transfer(tmp_path):
     async def run():
         async with broker_group(tmp_path) as brokers:
             leader = await serving_leader(brokers)
@@ -586,7 +586,7 @@ def test_a_follower_hands_pops_on_and_the_next_leader_knows_what_is_out(tmp_path
             waiting = asyncio.create_task(popper.ask(poll_ms=2000))
             await leader.raft.transfer_leadership()
             await until(lambda: not leader.raft.is_serving, "another replica leads")
-            # The pop that waited at the old leader goes to the new one, or ends with nothing.
+            # The pop waiting at the old leader moves to the new leader or returns empty.
             assert (await waiting).code in (0, 210)
             assert await popper.ack(found[1][1]) == 0
             again = await popper.pop(poll_ms=10_000)

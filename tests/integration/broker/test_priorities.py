@@ -1,4 +1,4 @@
-"""Urgent messages overtake a backlog, for every kind of client that pops."""
+"""Tests of message priorities for remoting, gRPC and Python clients that pop."""
 
 import asyncio
 import json
@@ -44,7 +44,7 @@ def with_broker(tmp_path, scenario):
 async def send(client, *priorities, **fields):
     for priority in priorities:
         properties = {} if priority is None else {PRIORITY: str(priority)}
-        # Whatever queue a client of RocketMQ has in mind.
+        # The priority overrides the queue that the client selected.
         answer = await client.send("t", str(priority).encode(), properties=properties, **fields)
         assert answer.ext["queueId"] == str(min(priority or 0, 3))
 
@@ -54,9 +54,9 @@ async def next_one(popper, **more):
     return found.body.decode()
 
 
-def test_what_is_urgent_comes_first_and_again_before_the_others(tmp_path):
+def test_higher_priorities_are_delivered_and_redelivered_first(tmp_path):
     async def scenario(client):
-        await send(client, 0, 2, 1, None, 9, queue_id=1)  # 9 is more than the topic tells apart
+        await send(client, 0, 2, 1, None, 9, queue_id=1)  # 9 exceeds the highest priority
         popper = Popper(client, "t")
         assert await next_one(popper, invisible_ms=100) == "9"
         assert await popper.has_messages(queue_id=3, poll_ms=20_000)
@@ -65,7 +65,7 @@ def test_what_is_urgent_comes_first_and_again_before_the_others(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_a_group_may_let_the_others_through(tmp_path):
+def test_the_priority_factor_lets_lower_priorities_through(tmp_path):
     async def scenario(client):
         await send(client, *[0, 1, 2, 3] * 8)
         code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
@@ -99,7 +99,7 @@ def test_a_batch_has_one_priority(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_our_clients_and_the_command_line():
+def test_priorities_work_with_the_python_client_and_the_cli():
     with LocalCluster(replicas=1) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("DLEDGER_NAMESERVER", cluster.nameserver)
         assert run(["topic", "create", "t", "--priorities", "4"]) == 0
@@ -126,7 +126,7 @@ def test_our_clients_and_the_command_line():
         assert asyncio.run(read()) == [b"9", b"2", b"1", b"0"]
 
 
-def test_clients_that_speak_grpc(tmp_path):
+def test_priorities_work_with_grpc_clients(tmp_path):
     async def main():
         async with grpc_group(tmp_path, 1) as (_, leader):
             client = TestClient(leader.address)

@@ -1,4 +1,4 @@
-"""The broker as a process: exit codes, one clear line, signals, and what a failed disk does."""
+"""Tests of the broker process: exit codes, error messages, signals and disk failures."""
 
 import asyncio
 import contextlib
@@ -64,7 +64,7 @@ def start(config):
 
 
 def finish(process, timeout_s=60):
-    """Returns exit code and standard error; never leaves the process behind."""
+    """Wait for the process, killing it on timeout; return its exit code and stderr."""
     try:
         _, stderr = process.communicate(timeout=timeout_s)
     except subprocess.TimeoutExpired:
@@ -109,14 +109,14 @@ def wait_until_serving(process, address):
         ({"limits": {"connections_max": 0}}, "limits.connections_max"),
     ],
 )
-def test_a_bad_value_is_named_and_ends_with_2(tmp_path, changes, expected):
+def test_an_invalid_setting_is_named_and_exits_with_2(tmp_path, changes, expected):
     config = write_config(tmp_path, settings(tmp_path, 1, 2, **changes))
     code, stderr = finish(start(config))
     assert code == 2
     assert expected in failure(stderr)
 
 
-def test_a_missing_or_torn_file_ends_with_2(tmp_path):
+def test_a_missing_or_truncated_config_file_exits_with_2(tmp_path):
     code, stderr = finish(start(tmp_path / "absent.toml"))
     assert (code, "absent.toml" in failure(stderr)) == (2, True)
     torn = tmp_path / "torn.toml"
@@ -139,7 +139,7 @@ def test_a_port_in_use_is_named(tmp_path, which):
     assert str(busy) in failure(stderr)
 
 
-def test_a_directory_that_is_none_is_named(tmp_path):
+def test_a_data_directory_that_is_a_file_is_named(tmp_path):
     (tmp_path / "data").write_text("a file")
     config = write_config(tmp_path, settings(tmp_path, *free_ports(2)))
     code, stderr = finish(start(config))
@@ -147,7 +147,7 @@ def test_a_directory_that_is_none_is_named(tmp_path):
     assert str(tmp_path / "data") in failure(stderr)
 
 
-def test_a_directory_in_use_is_named_and_the_first_process_lives_on(tmp_path):
+def test_a_directory_in_use_is_named_and_its_owner_keeps_running(tmp_path):
     ports = free_ports(4)
     first = start(write_config(tmp_path, settings(tmp_path, *ports[:2])))
     try:
@@ -193,7 +193,7 @@ def read_all(address, count):
     return asyncio.run(run())
 
 
-def test_a_killed_process_keeps_what_it_acknowledged_and_idles_small(tmp_path):
+def test_acknowledged_sends_survive_a_kill_and_idle_memory_is_low(tmp_path):
     ports = free_ports(2)
     address = f"127.0.0.1:{ports[0]}"
     config = write_config(tmp_path, settings(tmp_path, *ports))
@@ -219,7 +219,7 @@ def test_a_killed_process_keeps_what_it_acknowledged_and_idles_small(tmp_path):
             process.communicate()
 
 
-def test_a_flipped_bit_in_the_log_is_refused_and_located(tmp_path):
+def test_a_flipped_bit_in_the_log_prevents_startup_and_is_located(tmp_path):
     ports = free_ports(2)
     address = f"127.0.0.1:{ports[0]}"
     config = write_config(tmp_path, settings(tmp_path, *ports))
@@ -248,7 +248,7 @@ def test_a_flipped_bit_in_the_log_is_refused_and_located(tmp_path):
 
 
 class FailingDisk(OsFileSystem):
-    """Syncs until told otherwise."""
+    """A file system whose syncs fail once `is_failing` is set."""
 
     def __init__(self):
         super().__init__()
@@ -260,7 +260,7 @@ class FailingDisk(OsFileSystem):
         return super().sync(*args, **kwargs)
 
 
-def test_a_failed_sync_stops_the_replica_with_one_line(tmp_path, caplog):
+def test_a_failed_sync_stops_the_replica_with_one_critical_log_line(tmp_path, caplog):
     async def run():
         (entry,) = replica_entries(1)
         disk = FailingDisk()

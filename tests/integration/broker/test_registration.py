@@ -1,4 +1,4 @@
-"""What a broker tells nameservers, counted in requests and bytes."""
+"""Tests of the broker's registration with nameservers, including request counts and sizes."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ RATE = 20_000
 
 
 class Counted(NameserverServer):
-    """A nameserver that notes the size of each registration."""
+    """A nameserver that records the size and sequence number of each registration."""
 
     def __init__(self, port, *, takes_changes=True):
         super().__init__(NameserverConfig(port=port))
@@ -40,7 +40,7 @@ class Counted(NameserverServer):
 
 
 class _Older:
-    """A registration at a nameserver that does not say that it takes changes."""
+    """A connection and command proxy that hides support for incremental registration."""
 
     def __init__(self, connection, command):
         self._connection, self._command = connection, command
@@ -71,7 +71,7 @@ async def registered(directory, timing=None, **options):
         await nameserver.stop()
 
 
-def test_a_new_topic_costs_the_same_however_many_there_are(tmp_path):
+def test_registration_size_is_independent_of_the_topic_count(tmp_path):
     async def run():
         async with registered(tmp_path) as (nameserver, broker, client):
             names = {f"topic-{number}" for number in range(200)}
@@ -89,7 +89,7 @@ def test_a_new_topic_costs_the_same_however_many_there_are(tmp_path):
     asyncio.run(run())
 
 
-async def test_registrations_are_numbered_and_a_goodbye_counts(tmp_path):
+async def test_registrations_are_numbered_and_shutdown_unregisters(tmp_path):
     (port,) = free_ports(1)
     nameserver = Counted(port)
     nameserver.processor.connection_lost = lambda _connection: None
@@ -106,7 +106,7 @@ async def test_registrations_are_numbered_and_a_goodbye_counts(tmp_path):
     assert list(numbers) == sorted(set(numbers))
 
 
-def test_a_nameserver_that_has_lost_the_topics_gets_them_all(tmp_path):
+def test_a_nameserver_that_lost_the_topics_gets_a_full_registration(tmp_path):
     async def run():
         async with registered(tmp_path) as (nameserver, broker, client):
             await client.create_topic("t", 1)
@@ -119,7 +119,7 @@ def test_a_nameserver_that_has_lost_the_topics_gets_them_all(tmp_path):
     asyncio.run(run())
 
 
-async def test_a_topic_that_is_made_anew_before_nameservers_delete_it_keeps_its_route(tmp_path):
+async def test_a_recreated_topic_keeps_its_route_after_a_late_deletion(tmp_path):
     async with registered(tmp_path, {"register_interval_s": 0.2}) as (nameserver, _, client):
         await client.create_topic("t", 1)
         await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})
@@ -135,7 +135,7 @@ async def test_a_topic_that_is_made_anew_before_nameservers_delete_it_keeps_its_
         assert max(nameserver.sizes) < 1000, "only changes, as before"
 
 
-def test_one_that_takes_no_changes_gets_all_but_seldom(tmp_path, monkeypatch):
+def test_an_older_nameserver_gets_rate_limited_full_registrations(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.cluster.registration.FULL_BYTES_PER_S", RATE)
 
     async def run():

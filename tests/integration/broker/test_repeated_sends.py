@@ -1,4 +1,4 @@
-"""A message that is sent again is stored once: on the wire, and with leaders killed meanwhile."""
+"""Tests of deduplication by producer id and sequence number, including leader failover."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def numbered(sequence, producer="00000000000000ff"):
 
 def place(answer):
     assert answer.code == 0, answer.remark
-    # A new leader gives its own address; what names the message is the physical offset.
+    # The id contains the current leader's address; only the physical offset is stable.
     physical = [each[16:] for each in answer.ext["msgId"].split(",")]
     return answer.ext["queueId"], answer.ext["queueOffset"], physical
 
@@ -49,7 +49,7 @@ async def stored(client, topic="t", **more):
     return [message.body for message in iter_stored(answer.body)]
 
 
-def test_a_repetition_gets_the_first_place_also_from_new_leaders_and_after_restarts(tmp_path):
+def test_a_duplicate_gets_the_original_offsets_after_failover(tmp_path):
     async def run():
         pair = encode_batch([Message("t", b"b"), Message("t", b"c")])
         async with broker_group(tmp_path) as brokers:
@@ -71,7 +71,7 @@ def test_a_repetition_gets_the_first_place_also_from_new_leaders_and_after_resta
             again = await client.send("t", pair, code=BATCH, batch=True, ext=numbered(1))
             assert (place(again), again.ext["dlDeduplicated"]) == (place(batch), "1")
             follower = next(b for b in brokers.values() if b is not successor)
-            other = TestClient(follower.address)  # forwards it with its numbers
+            other = TestClient(follower.address)  # forwards the producer id and sequence
             again = await other.send("t", b"a", ext=numbered(0))
             assert (place(again), again.ext["dlDeduplicated"]) == (place(first), "1")
             await other.close()
@@ -87,7 +87,7 @@ def test_a_repetition_gets_the_first_place_also_from_new_leaders_and_after_resta
     asyncio.run(run())
 
 
-def test_a_restart_keeps_what_is_known_of_producers(tmp_path):
+def test_producer_state_survives_a_restart(tmp_path):
     async def run():
         places = []
         for _ in range(3):
@@ -100,7 +100,7 @@ def test_a_restart_keeps_what_is_known_of_producers(tmp_path):
     asyncio.run(run())
 
 
-def test_attempts_at_the_same_time_store_once(tmp_path):
+def test_concurrent_attempts_store_once(tmp_path):
     async def run():
         async with broker_group(tmp_path) as brokers:
             leader = await ready_leader(brokers)
@@ -130,7 +130,7 @@ async def send_delayed(client, topic="t", sequence=0, **more):
     return answer.ext["dlDeduplicated"]
 
 
-async def test_a_delayed_message_waits_once_although_its_topic_was_made_anew(tmp_path):
+async def test_a_delayed_message_is_deduplicated_across_topic_recreation(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         assert await send_delayed(client) == "0"
@@ -138,12 +138,12 @@ async def test_a_delayed_message_waits_once_although_its_topic_was_made_anew(tmp
         await client.create_topic("t")
         assert await send_delayed(client) == "1"
         assert broker.store.timers.count() == 1
-        # Each queue of each topic has numbers of its own.
+        # Sequence numbers are per topic and queue.
         assert await send_delayed(client, queue_id=1) == "0"
         assert await send_delayed(client, "u") == "0"
 
 
-async def test_a_delayed_message_from_before_the_upgrade_is_known_after_it(tmp_path, monkeypatch):
+async def test_a_delayed_message_is_deduplicated_across_an_upgrade(tmp_path, monkeypatch):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         with monkeypatch.context() as before:
@@ -154,7 +154,7 @@ async def test_a_delayed_message_from_before_the_upgrade_is_known_after_it(tmp_p
         assert broker.store.timers.count() == 2
 
 
-def test_stragglers_and_nonsense_are_refused_and_others_are_stored_as_ever(tmp_path):
+def test_stale_or_invalid_sequences_are_rejected_and_plain_sends_stored(tmp_path):
     async def run():
         async with single_broker(tmp_path) as (_, client):
             assert (await client.send("t", b"a", ext=numbered(5))).code == 0
@@ -171,7 +171,7 @@ def test_stragglers_and_nonsense_are_refused_and_others_are_stored_as_ever(tmp_p
             ):
                 refused = await client.send("t", b"c", ext=ext, **fields)
                 assert refused.code == 29, (ext, refused.remark)
-            # Clients of RocketMQ may send a message object twice and mean it.
+            # RocketMQ's clients may deliberately send the same message object twice.
             for offset in (1, 2):
                 plain = await client.send("t", b"same", properties={"UNIQ_KEY": "K"})
                 assert plain.ext["queueOffset"] == str(offset)
@@ -190,8 +190,8 @@ def cluster(tmp_path: Path):
         yield made
 
 
-def test_leaders_killed_in_the_middle_of_sends_leave_no_message_twice(cluster: LocalCluster):
-    """Messages for one queue each, and for any; kill -9 of the leader while batches are with it."""
+def test_killing_leaders_during_sends_causes_no_duplicates(cluster: LocalCluster):
+    """Send pinned and unpinned messages, and SIGKILL the leader with batches in flight."""
     queues, kills = 4, 4
 
     async def run() -> None:

@@ -1,4 +1,4 @@
-"""A leader that was replaced and has not heard of it: it must not say that something is done."""
+"""Tests that a deposed leader reports no success before it learns of its successor."""
 
 import asyncio
 import contextlib
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 @contextlib.asynccontextmanager
 async def replaced_leader(path):
-    """A client of a leader that no Raft message reaches or leaves, and one of its successor."""
-    # It believes in itself for as long as the test takes.
+    """Partition the leader; yield it, its successor and a client for each."""
+    # The old leader does not step down during the test.
     raft = {"check_quorum_ms": 3000, "heartbeat_ms": 20}
     raft |= {"election_timeout_min_ms": 100, "election_timeout_max_ms": 200}
     async with broker_group(path, raft=raft) as brokers:
@@ -57,7 +57,7 @@ def lock_of(topic):
     return encode_lock_batch(LockBatchBody(consumer_group="g", client_id="c", queues=queues))
 
 
-def test_a_replaced_leader_takes_nothing_for_done(tmp_path):
+def test_a_deposed_leader_reports_no_success_from_stale_state(tmp_path):
     async def run():
         async with replaced_leader(tmp_path) as (old, new, client, other):
             await other.create_topic("fresh", queues=1)

@@ -1,4 +1,4 @@
-"""A replica that gets a snapshot takes over what is pending of offset resets, and nothing else."""
+"""Tests that installing a snapshot replaces a replica's pending offset resets."""
 
 import asyncio
 
@@ -37,14 +37,14 @@ async def reset(client, offset):
 
 
 async def follow(client, leader, offset):
-    """A member goes where its group was moved."""
+    """Pull from the reset offset and wait until the reset is no longer pending."""
     assert (await client.pull("u", offset)).code == 0
     await until(lambda: not leader.store.rows.scan(OFFSET_RESETS, b""), "followed")
 
 
 @pytest.fixture
 def may_install(monkeypatch):
-    """Snapshots that have arrived wait for this event."""
+    """Return an event that snapshot installations wait for."""
     event, install = asyncio.Event(), Installer._install
 
     async def install_later(*arguments):
@@ -63,10 +63,10 @@ def may_install(monkeypatch):
         pytest.param(18, 0, 4, 4, id="nor one that another has replaced"),
     ],
 )
-async def test_the_next_leader_knows_the_resets_of_its_snapshot(
+async def test_a_new_leader_uses_the_pending_resets_of_its_snapshot(
     tmp_path, may_install, known, missed, committed, expected
 ):
-    """A follower knows one reset, is away during another, gets a snapshot, and leads."""
+    """A follower sees one reset, misses another, installs a snapshot and becomes leader."""
 
     async with broker_group(tmp_path, **SMALL) as brokers:
         leader = await serving_leader(brokers)
@@ -78,7 +78,7 @@ async def test_the_next_leader_knows_the_resets_of_its_snapshot(
         if known is not None:
             await reset(client, known)
         follower = next(broker for broker in brokers.values() if broker is not leader)
-        # With an entry left to apply at its next start, it would have the leader answer pulls.
+        # With unapplied entries at its next start, the follower would forward pulls.
         await until(lambda: follower.store.applied_index == leader.log.last_index, "applied")
         config, last = follower.config, leader.log.last_index
         await brokers.pop(config.replica_id).crash()
@@ -96,13 +96,13 @@ async def test_the_next_leader_knows_the_resets_of_its_snapshot(
 
         broker = await start(brokers, config)
         own = TestClient(broker.address)
-        # It looks at what it knows of resets, and keeps it.
+        # This pull makes the replica cache its pending resets.
         waiting = asyncio.create_task(own.pull("u", 20, group="other", wait_ms=60_000))
         await until(lambda: len(broker._parts.context.long_polls) == 1, "the pull is parked")
         may_install.set()
         await check_equal(brokers)
         assert broker.log.first_index > 1
-        answer = await asyncio.wait_for(waiting, 20)  # and does not wait for the next message
+        answer = await asyncio.wait_for(waiting, 20)  # returns without a new message
         assert answer.code == ResponseCode.PULL_NOT_FOUND
         assert await have_lead(brokers, config.replica_id) is broker
         await commit(own, committed)

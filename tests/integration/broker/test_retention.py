@@ -1,4 +1,4 @@
-"""Real replicas that drop old messages, restart, and lose their state."""
+"""Tests of the broker's log retention and of recovery after segments were deleted."""
 
 import asyncio
 import time
@@ -39,7 +39,7 @@ async def fill(client, count, topic="t"):
         assert answer.code == 0, answer.remark
 
 
-def test_old_messages_go_on_every_replica_and_readers_are_told(tmp_path):
+def test_every_replica_deletes_old_messages_and_reports_offset_moved(tmp_path):
     async def run():
         async with broker_group(tmp_path, **SMALL) as brokers:
             leader = await serving_leader(brokers)
@@ -67,7 +67,7 @@ def test_old_messages_go_on_every_replica_and_readers_are_told(tmp_path):
                 now_low = int(answer.ext["nextBeginOffset"])
                 assert low <= now_low == int(answer.ext["minOffset"])
                 found = await reader.pull("t", now_low)
-                while found.code == ResponseCode.PULL_OFFSET_MOVED:  # it goes on dropping
+                while found.code == ResponseCode.PULL_OFFSET_MOVED:  # retention is still running
                     now_low = int(found.ext["nextBeginOffset"])
                     found = await reader.pull("t", now_low)
                 assert found.code == 0, (found.code, found.remark)
@@ -82,7 +82,7 @@ def test_old_messages_go_on_every_replica_and_readers_are_told(tmp_path):
     asyncio.run(run())
 
 
-def test_what_goes_unread_is_said_and_counted_and_is_no_backlog(tmp_path, caplog):
+def test_unread_deleted_messages_are_logged_counted_and_not_lag(tmp_path, caplog):
     async def run():
         async with single_broker(tmp_path, metrics_port=0, **SMALL) as (broker, client):
             await client.send("t", b"first")
@@ -112,7 +112,7 @@ def test_what_goes_unread_is_said_and_counted_and_is_no_backlog(tmp_path, caplog
     asyncio.run(run())
 
 
-def test_a_connected_follower_that_takes_nothing_keeps_the_log_only_so_long(tmp_path, monkeypatch):
+def test_a_stuck_follower_delays_retention_for_a_limited_time(tmp_path, monkeypatch):
     async def run():
         timing = {**SMALL["timing"], "retention_wait_s": 1.0}
         async with broker_group(tmp_path, **{**SMALL, "timing": timing}) as brokers:
@@ -129,14 +129,14 @@ def test_a_connected_follower_that_takes_nothing_keeps_the_log_only_so_long(tmp_
     asyncio.run(run())
 
 
-def test_a_restart_and_an_unclean_stop_of_the_machine(tmp_path):
+def test_a_truncated_log_survives_a_restart_and_a_power_loss(tmp_path):
     async def run():
         async with single_broker(tmp_path, **SMALL) as (broker, client):
             await fill(client, 150)
             await until(lambda: broker.log.offset_min > 500_000, "old segments are gone")
             config = broker.config
             digest, applied = broker.store.digest(), broker.store.applied_index
-        # In order: nothing has changed.
+        # After a clean shutdown, the state is kept.
         broker = SeenBroker(config)
         await broker.start()
         assert broker.store.applied_index >= applied
@@ -144,7 +144,7 @@ def test_a_restart_and_an_unclean_stop_of_the_machine(tmp_path):
         assert low > 1
         await until(lambda: broker.raft.is_serving, "it serves again")
         await broker.stop()
-        # As after a loss of power: the state is discarded, the snapshot takes its place.
+        # After a power loss, the state is discarded and restored from the snapshot.
         mark = config.data_directory / "state" / "state.mark"
         write_mark(mark, CleanMark("another boot", clean=False))
         broker = SeenBroker(config)
@@ -164,8 +164,8 @@ def test_a_restart_and_an_unclean_stop_of_the_machine(tmp_path):
     asyncio.run(run())
 
 
-def test_a_replica_whose_log_is_behind_its_state_lets_the_leader_answer(tmp_path, monkeypatch):
-    """After a snapshot: queues are known, their messages are not there yet."""
+def test_a_replica_whose_log_lags_its_state_forwards_pulls(tmp_path, monkeypatch):
+    """After a snapshot, the state lists messages that are not yet in the log."""
 
     async def run():
         async with broker_group(tmp_path) as brokers:
@@ -187,7 +187,7 @@ def test_a_replica_whose_log_is_behind_its_state_lets_the_leader_answer(tmp_path
             assert answer.code == ResponseCode.SERVICE_NOT_AVAILABLE, answer.remark
             forwarded = await reader.pull("t", 1)
             assert forwarded.code == ResponseCode.SUCCESS
-            # One that waited meanwhile goes on waiting, and is never told of messages not here.
+            # A parked pull keeps waiting and never reports messages missing from the local log.
             await fill(client, 1)
             await until(
                 lambda: follower.store.applied_index == leader.store.applied_index, "applied"

@@ -1,4 +1,4 @@
-"""How clients that are not ours find the next leader, and pull from it."""
+"""Tests of how RocketMQ's clients reach a new leader: shared address and forced rebalance."""
 
 import asyncio
 import socket
@@ -38,7 +38,7 @@ async def leader_address(nameserver, **ext):
 
 
 async def sent(client, body):
-    """Sends as soon as somebody listens at the client's address."""
+    """Retry a send until a leader listens at the client's address."""
 
     async def is_sent():
         try:
@@ -49,7 +49,7 @@ async def sent(client, body):
     await until(is_sent, "a leader is found at the address")
 
 
-def test_whoever_leads_listens_on_the_shared_address(tmp_path):
+def test_the_current_leader_listens_on_the_shared_address(tmp_path):
     async def run():
         shared = free_address()
         async with cluster(tmp_path, shared_address=shared) as group:
@@ -75,8 +75,8 @@ def test_whoever_leads_listens_on_the_shared_address(tmp_path):
     asyncio.run(run())
 
 
-def test_rocketmqs_tools_find_a_messages_store_host_among_the_leaders(tmp_path):
-    """Otherwise they call a consumed message NOT_CONSUME_YET."""
+def test_rocketmqs_tools_see_the_shared_address_as_the_store_host(tmp_path):
+    """Otherwise they report a consumed message as NOT_CONSUME_YET."""
 
     async def run():
         shared = free_address()
@@ -97,7 +97,7 @@ def test_rocketmqs_tools_find_a_messages_store_host_among_the_leaders(tmp_path):
     asyncio.run(run())
 
 
-def test_a_leader_that_does_not_get_the_address_is_found_at_its_own(tmp_path):
+def test_a_leader_registers_its_own_address_if_the_shared_one_is_taken(tmp_path):
     async def run():
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
@@ -121,7 +121,7 @@ def test_a_leader_that_does_not_get_the_address_is_found_at_its_own(tmp_path):
     asyncio.run(run())
 
 
-def test_a_deposed_leader_leaves_the_address(tmp_path):
+def test_a_deposed_leader_releases_the_shared_address(tmp_path):
     async def run():
         shared = free_address()
         async with cluster(tmp_path, shared_address=shared) as group:
@@ -132,7 +132,7 @@ def test_a_deposed_leader_leaves_the_address(tmp_path):
             await leader.raft.transfer_leadership()
             successor = await group.leader()
             assert successor is not leader
-            # What is connected to the old one stays connected, and is forwarded.
+            # Connections to the old leader stay open, and their requests are forwarded.
             assert (await foreign.send("t", b"2")).code == 0
             await foreign.close()
             newcomer = TestClient(shared)
@@ -141,7 +141,7 @@ def test_a_deposed_leader_leaves_the_address(tmp_path):
                 try:
                     answer = await newcomer.call(RequestCode.GET_BROKER_RUNTIME_INFO)
                 except DLedgerError:
-                    return False  # between the two nobody listens
+                    return False  # neither replica listens during the transfer
                 return successor.config.replica_id.encode() in answer.body
 
             await until(is_at_the_successor, "newcomers reach the new leader")
@@ -151,7 +151,7 @@ def test_a_deposed_leader_leaves_the_address(tmp_path):
 
 
 class Producer(TestClient):
-    """An official client: it stays where it is connected, and takes what a broker asks of it."""
+    """A fake RocketMQ producer that keeps its connection and accepts broker requests."""
 
     def _on_request(self, connection, command):
         super()._on_request(connection, command)
@@ -161,7 +161,7 @@ class Producer(TestClient):
         return [ext for known, ext in self.pushed if known == code]
 
 
-def test_producers_that_stay_with_the_old_leader_are_reached(tmp_path):
+def test_producers_connected_to_the_old_leader_get_replies_and_checks(tmp_path):
     async def run():
         shared = free_address()
         eager = {"immunity_s": 0.1, "check_interval_s": 0.1}
@@ -205,10 +205,8 @@ async def member_ids(address, group, language, version=JAVA_5_3_3):
     return decode_consumer_ids(answer.body) if answer.code == 0 else None
 
 
-def test_members_give_their_queues_back_when_a_leader_died_and_take_them_anew(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setattr(clients_of_groups, "RELEASE_S", 3.0)  # enough to ask several times
+def test_members_release_and_reacquire_their_queues_after_failover(tmp_path, monkeypatch):
+    monkeypatch.setattr(clients_of_groups, "RELEASE_S", 3.0)  # long enough for several requests
 
     async def run():
         async with cluster(tmp_path) as group:
@@ -245,7 +243,7 @@ def test_members_give_their_queues_back_when_a_leader_died_and_take_them_anew(
     asyncio.run(run())
 
 
-def test_members_keep_their_queues_when_a_leader_hands_over(tmp_path):
+def test_members_keep_their_queues_after_a_leadership_transfer(tmp_path):
     async def run():
         async with cluster(tmp_path) as group:
             await group.create_topic("t")

@@ -1,4 +1,4 @@
-"""SQL filters on real replicas: any replica filters, also while pulls wait and after fail-over."""
+"""Tests of the broker's SQL filters in pulls, in long polls and after failover."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ def bodies(answer):
     return [message.body for message in iter_stored(answer.body)]
 
 
-async def test_pulls_get_what_the_condition_lets_pass(tmp_path):
+async def test_pulls_return_only_matching_messages(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t", queues=1)
         for number in range(30):
@@ -43,7 +43,7 @@ async def test_pulls_get_what_the_condition_lets_pass(tmp_path):
         assert bodies(await asyncio.wait_for(waiting, 5)) == [b"31"]
 
 
-async def test_the_subscription_of_a_heartbeat_counts(tmp_path):
+async def test_pulls_use_the_sql_subscription_of_the_heartbeat(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t", queues=1)
         for number in range(4):
@@ -67,7 +67,7 @@ async def test_the_subscription_of_a_heartbeat_counts(tmp_path):
             assert answer.code == code
 
 
-async def test_our_consumer_through_the_death_of_the_leader(tmp_path):
+async def test_a_push_consumer_filters_across_failover(tmp_path):
     async with cluster(tmp_path) as group:
         await group.create_topic("t", queues=2)
         wrong = group.consumer(subscriptions={"t": Sql("a >")})

@@ -1,4 +1,4 @@
-"""A topic that grows, or comes again: no group that knows it misses a message, whoever's client."""
+"""Tests that consumer groups miss no messages when a topic is resized or re-created."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ async def commit(client, group, offset, topic="t", queue_id=0):
 
 
 async def position(client, group, topic="t", queue_id=0):
-    """Where a group stands; None for one that is new to the queue."""
+    """Return the group's committed offset, or None if it has none for the queue."""
     ext = {"consumerGroup": group, "topic": topic, "queueId": queue_id}
     answer = await client.call(
         RequestCode.QUERY_CONSUMER_OFFSET, {**ext, "setZeroIfNotFound": "false"}
@@ -43,7 +43,7 @@ async def position(client, group, topic="t", queue_id=0):
     return int(answer.ext["offset"])
 
 
-async def test_groups_that_know_a_topic_begin_at_the_beginning_of_its_new_queues(tmp_path):
+async def test_existing_groups_read_added_queues_from_the_start(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t", queues=1)
         await commit(client, "stopped", 0)
@@ -62,7 +62,7 @@ async def test_a_group_that_waits_for_a_topic_gets_its_first_message(tmp_path):
         assert await position(client, "new") is None
 
 
-async def test_positions_in_a_topic_that_is_created_again_lead_to_its_beginning(tmp_path):
+async def test_offsets_in_a_recreated_topic_move_to_its_first_message(tmp_path):
     async with single_broker(tmp_path) as (_broker, client):
         await client.create_topic("t", queues=1)
         for _ in range(10):
@@ -78,11 +78,11 @@ async def test_positions_in_a_topic_that_is_created_again_lead_to_its_beginning(
             sent[0],
         )
         await commit(client, "g", sent[3])
-        await commit(client, "g", 10)  # by a member that knows the old topic only
+        await commit(client, "g", 10)  # stale offset from the previous topic generation
         assert await position(client, "g") == sent[3]
 
 
-async def test_groups_that_know_a_topic_elsewhere_begin_with_it_in_another_broker_group():
+async def test_existing_groups_read_an_added_broker_group_from_the_start():
     async with (
         AsyncLocalCluster(replicas=1, groups=2) as cluster,
         AsyncAdmin(nameserver=cluster.nameserver) as admin,
@@ -96,8 +96,8 @@ async def test_groups_that_know_a_topic_elsewhere_begin_with_it_in_another_broke
 
 
 @pytest.mark.parametrize("queues_before", [0, 2], ids=["new", "grown"])
-async def test_a_topic_that_was_created_has_the_queues_of_all_groups(monkeypatch, queues_before):
-    """With only some of them, a producer would send a key to another queue than later."""
+async def test_create_topic_waits_for_the_queues_of_all_broker_groups(monkeypatch, queues_before):
+    """With a partial route, a producer would map a key to a different queue than later."""
     registrar_class = import_module(
         "dledger.testing.server_loader.broker.group.registration"
     ).Registrar
@@ -124,7 +124,7 @@ async def queue_counts(client, topic="t"):
     return config.read_queue_count, config.write_queue_count
 
 
-async def test_queues_that_go_away_are_read_until_they_are_consumed(tmp_path, monkeypatch):
+async def test_removed_queues_stay_readable_until_consumed(tmp_path, monkeypatch):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=4)
         await client.send("t", b"x", queue_id=3)
@@ -152,7 +152,7 @@ async def test_queues_that_go_away_are_read_until_they_are_consumed(tmp_path, mo
         assert await queue_counts(client) == (2, 2)
 
 
-def test_queues_that_are_gone_come_back_while_they_hold_what_is_not_consumed(tmp_path, monkeypatch):
+def test_removed_queues_with_unconsumed_messages_become_readable_again(tmp_path, monkeypatch):
     monkeypatch.setattr(changes, "QUIET_S", 0)
 
     async def main():
@@ -160,7 +160,7 @@ def test_queues_that_are_gone_come_back_while_they_hold_what_is_not_consumed(tmp
             await client.create_topic("t", queues=2)
             await commit(client, "g", 0)
             await client.send("t", b"x", queue_id=1)
-            # As an older program did it.
+            # Shrink the topic immediately, as older versions did.
             smaller = TopicConfig(name="t", read_queue_count=1, write_queue_count=1)
             await broker.raft.submit(encode_put_topic(smaller))
             await broker._parts.topics.look()
@@ -174,7 +174,7 @@ def test_queues_that_are_gone_come_back_while_they_hold_what_is_not_consumed(tmp
     asyncio.run(main())
 
 
-async def test_an_order_topic_that_is_deleted_leaves_no_order_behind():
+async def test_deleting_an_order_topic_deletes_its_order_config():
     async with (
         AsyncLocalCluster(replicas=1) as cluster,
         AsyncAdmin(nameserver=cluster.nameserver) as admin,
@@ -200,7 +200,7 @@ async def test_creating_a_consumer_group_again_keeps_its_quotas():
         assert found.attributes == {}
 
 
-async def test_creating_a_topic_again_changes_only_what_is_said():
+async def test_creating_a_topic_again_changes_only_the_given_fields():
     async with (
         AsyncLocalCluster(replicas=1, groups=2) as cluster,
         AsyncAdmin(nameserver=cluster.nameserver) as admin,
@@ -218,7 +218,7 @@ async def test_creating_a_topic_again_changes_only_what_is_said():
         assert (found.read_queue_count, found.permission, found.order) == (8, 6, True)
 
 
-def test_a_queue_that_is_gone_comes_back_with_a_group_that_had_left(tmp_path, monkeypatch):
+def test_a_removed_queue_becomes_readable_when_a_group_resubscribes(tmp_path, monkeypatch):
     monkeypatch.setattr(changes, "QUIET_S", 0)
 
     async def main():
@@ -262,7 +262,7 @@ def list_of(kind, names):
         ("group", RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUPS),
     ],
 )
-async def test_of_a_list_that_is_refused_nothing_is_made(tmp_path, kind, code):
+async def test_a_rejected_bulk_request_creates_nothing(tmp_path, kind, code):
     async with single_broker(tmp_path) as (broker, client):
         held = broker.store.topics if kind == "topic" else broker.store.groups
         limit = f"limits.{kind}s_max={len(held) + 1}".encode()
@@ -274,7 +274,7 @@ async def test_of_a_list_that_is_refused_nothing_is_made(tmp_path, kind, code):
         assert (await client.call(code, None, list_of(kind, ["x", "x"]))).code == 0
 
 
-async def test_a_list_that_fails_half_way_is_not_called_refused():
+async def test_a_partly_applied_bulk_change_is_not_a_definite_failure():
     made = []
 
     async def make(name):

@@ -1,4 +1,4 @@
-"""Transactions on real replicas, with raw requests and with our producer."""
+"""Tests of the broker's transactions, using raw requests and the transaction producer."""
 
 import asyncio
 import threading
@@ -45,7 +45,7 @@ async def end(client, ext, what, **more):
     return await client.call(RequestCode.END_TRANSACTION, {**ext, "commitOrRollback": what, **more})
 
 
-def test_a_half_message_is_seen_by_nobody_until_its_commit_which_counts_once(tmp_path):
+def test_a_half_message_is_hidden_until_commit_and_commit_is_idempotent(tmp_path):
     async def run():
         async with single_broker(tmp_path) as (broker, client):
             await client.create_topic("t", queues=2)
@@ -80,7 +80,7 @@ def test_a_half_message_is_seen_by_nobody_until_its_commit_which_counts_once(tmp
     asyncio.run(run())
 
 
-def test_an_open_transaction_outlives_the_log_that_its_message_lay_in(tmp_path):
+def test_an_open_transaction_survives_log_retention(tmp_path):
     store = {"segment_bytes": 64 * 1024, "disk_free_min_bytes": 1, "retention_bytes": 200_000}
 
     async def run():
@@ -100,8 +100,8 @@ def test_an_open_transaction_outlives_the_log_that_its_message_lay_in(tmp_path):
     asyncio.run(run())
 
 
-def test_a_delayed_half_message_is_refused_and_not_stored(tmp_path):
-    """Java 5.x and Go send it; its delay would be lost, or the message (apache/rocketmq #1540)."""
+def test_a_delayed_half_message_is_rejected_and_not_stored(tmp_path):
+    """Java 5.x and Go send these, losing the delay or the message (apache/rocketmq #1540)."""
 
     async def run():
         async with single_broker(tmp_path) as (broker, client):
@@ -120,9 +120,9 @@ def test_a_delayed_half_message_is_refused_and_not_stored(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["DELAY", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS"])
-def test_our_producer_refuses_a_delay_before_anything_is_sent(name):
+def test_the_producer_rejects_a_delay_before_sending(name):
     async def run():
-        # Nobody listens there: whatever got as far as a connection would fail otherwise.
+        # The port is closed, so an attempt to connect would raise a different error.
         producer = AsyncTransactionProducer("p", checker=None, nameserver="127.0.0.1:1")
         message = Message("t", b"x", properties={name: "3"})
         with pytest.raises(MessageRejectedError, match="cannot be delayed"):
@@ -131,7 +131,7 @@ def test_our_producer_refuses_a_delay_before_anything_is_sent(name):
     asyncio.run(run())
 
 
-def test_only_its_own_group_ends_a_transaction(tmp_path):
+def test_only_the_owning_producer_group_can_end_a_transaction(tmp_path):
     async def run():
         async with single_broker(tmp_path) as (broker, client):
             await client.create_topic("t", queues=2)
@@ -148,7 +148,7 @@ def test_only_its_own_group_ends_a_transaction(tmp_path):
             assert (await end(client, ext, 12)).code == 0
             assert (await end(client, ext, 8)).code == ResponseCode.SYSTEM_ERROR
             late = await half(client, b"y", CHECK_IMMUNITY_TIME_IN_SECONDS="10")
-            # Born in 2023, as the test's client says.
+            # The test client's born timestamp is in 2023, so the immunity time has passed.
             assert (await end(client, late, 8)).code == ResponseCode.ILLEGAL_OPERATION
             assert (await end(client, late, 8, fromTransactionCheck="true")).code == 0
             assert [m.body for m in messages(await client.pull("t", queue_id=1))] == [b"y"]
@@ -175,7 +175,7 @@ def test_a_commit_goes_to_a_queue_that_the_topic_still_has(tmp_path):
     asyncio.run(run())
 
 
-def test_silent_producers_are_asked_and_given_up_in_the_end(tmp_path):
+def test_a_transaction_is_discarded_after_check_max_checks(tmp_path):
     async def run():
         settings = {**EAGER, "check_max": 3}
         async with single_broker(tmp_path, transactions=settings) as (broker, client):
@@ -217,11 +217,11 @@ def test_silent_producers_are_asked_and_given_up_in_the_end(tmp_path):
     asyncio.run(run())
 
 
-def test_our_producer_through_the_death_of_leaders(tmp_path):
+def test_the_transaction_producer_survives_failover(tmp_path):
     async def run():
         async with cluster(tmp_path, transactions=EAGER) as group:
             await group.create_topic("t", queues=2)
-            states = {}  # what the "database" says
+            states = {}  # outcomes of the local transactions
             checked = Counter()
 
             async def checker(message):
@@ -243,7 +243,7 @@ def test_our_producer_through_the_death_of_leaders(tmp_path):
                     def local(_message, half):
                         assert half.queue.topic == "t"
                         states[body] = outcome
-                        # Every second one is left to the checker.
+                        # Leave every second transaction to the checker.
                         return outcome if number % 2 else TransactionState.UNKNOWN
 
                     result = await producer.send(Message("t", body, keys=["key"]), local)
@@ -276,7 +276,7 @@ def test_our_producer_through_the_death_of_leaders(tmp_path):
                 await until(settled, "no transaction stays open", 20)
                 found = await seen()
                 assert set(found) == set(wanted)
-                # A half message may be stored twice if an attempt had an unknown outcome, as any.
+                # As with any send, an unknown outcome can store a half message twice.
                 assert sum(found.values()) - len(wanted) <= 1, found - wanted
                 assert sum(checked.values()) >= 25
                 await client.close()
@@ -285,7 +285,7 @@ def test_our_producer_through_the_death_of_leaders(tmp_path):
     asyncio.run(run())
 
 
-def test_the_synchronous_front(tmp_path):
+def test_the_blocking_producer_runs_the_checker_on_another_thread(tmp_path):
     async def run():
         async with cluster(tmp_path, count=1, transactions=EAGER) as group:
             await group.create_topic("t", queues=1)

@@ -1,4 +1,4 @@
-"""Port - 2, where old Java clients and the dashboard look for a broker."""
+"""Tests of the broker's VIP port (port - 2), used by old Java clients and the dashboard."""
 
 import asyncio
 
@@ -16,8 +16,8 @@ def vip_address(client):
 
 
 @pytest.mark.parametrize("wanted", [True, False, None])
-async def test_clients_are_served_there_if_wanted(tmp_path, monkeypatch, wanted):
-    base = free_port_base(4)  # the first is port - 2: nobody else listens there
+async def test_the_vip_port_is_served_only_if_enabled(tmp_path, monkeypatch, wanted):
+    base = free_port_base(4)  # the first port is the VIP port, so it is known to be free
     monkeypatch.setattr(brokers, "free_ports", lambda _count: [base + 2, base + 3])
     async with single_broker(tmp_path, vip_port=wanted) as (_broker, client):
         await client.create_topic("t", 1)
@@ -30,8 +30,8 @@ async def test_clients_are_served_there_if_wanted(tmp_path, monkeypatch, wanted)
         await vip.close()
 
 
-def test_a_broker_starts_where_that_port_is_taken(tmp_path, monkeypatch):
-    monkeypatch.setattr("broker.server.VIP_DISTANCE", 0)  # its own
+def test_a_broker_starts_if_the_vip_port_is_in_use(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.server.VIP_DISTANCE", 0)  # collides with the main port
 
     async def run():
         async with single_broker(tmp_path, vip_port=True) as (_broker, client):

@@ -1,4 +1,4 @@
-"""Replicas that come back at other addresses are found, and the group learns where they are."""
+"""Tests that a broker group learns the new addresses of replicas that have moved."""
 
 import asyncio
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 
 async def start(directory, entries, *ids):
-    """Starts replicas whose files all say the same."""
+    """Start the given replicas, or all of them, with the same replica list."""
     brokers = {}
     for replica_id in ids or [entry["id"] for entry in entries]:
         brokers[replica_id] = SeenBroker(config_for(directory, replica_id, entries))
@@ -37,13 +37,13 @@ def places(broker):
 
 
 async def settle(brokers, entries):
-    """Waits until every replica knows every address."""
+    """Wait until every replica knows every address."""
     expected = {entry["id"]: (entry["address"], entry["raft_address"]) for entry in entries}
     for broker in brokers.values():
         await until(lambda broker=broker: places(broker) == expected, "the addresses are known", 20)
 
 
-async def test_a_replica_comes_back_elsewhere_and_deposes_nobody(tmp_path):
+async def test_a_replica_rejoins_at_a_new_address_without_an_election(tmp_path):
     entries = replica_entries(3)
     brokers = await start(tmp_path, entries)
     leader = await serving_leader(brokers)
@@ -52,7 +52,7 @@ async def test_a_replica_comes_back_elsewhere_and_deposes_nobody(tmp_path):
     term = leader.raft.term
     gone = next(name for name, broker in brokers.items() if broker is not leader)
     await brokers.pop(gone).stop()
-    # Its own file says where it is now; nobody has edited those of the others.
+    # Only the moved replica's own configuration has the new address.
     number = [entry["id"] for entry in entries].index(gone)
     moved = list(entries)
     moved[number] = {**replica_entries(1)[0], "id": gone}
@@ -66,7 +66,7 @@ async def test_a_replica_comes_back_elsewhere_and_deposes_nobody(tmp_path):
         return bodies(await back.pull("t")) == [b"before", b"after"]
 
     await until(has_all, "it has what was sent meanwhile")
-    # Followers pass requests on to where the leader is by now.
+    # Followers forward requests to the leader's new address.
     await have_lead(brokers, gone)
     assert (await client.send("t", b"passed on")).code == 0
     await client.close()
@@ -74,7 +74,7 @@ async def test_a_replica_comes_back_elsewhere_and_deposes_nobody(tmp_path):
     await stop(brokers)
 
 
-async def test_a_group_that_has_changed_moves_as_a_whole(tmp_path):
+async def test_all_replicas_can_move_after_a_membership_change(tmp_path):
     entries = replica_entries(3)
     brokers = await start(tmp_path, entries)
     leader = await serving_leader(brokers)
@@ -90,7 +90,7 @@ async def test_a_group_that_has_changed_moves_as_a_whole(tmp_path):
     await until(lambda: brokers[follower].failure, "it learns that it was removed")
     await stop(brokers)
     await client.close()
-    # From now on the log says who belongs to the group, and says so with old addresses.
+    # The membership now comes from the log, which has the old addresses.
     moved = replica_entries(3)
     left = [entry["id"] for entry in entries if entry["id"] != follower]
     brokers = await start(tmp_path, moved, *left)

@@ -1,4 +1,4 @@
-"""Clients behind a balancer that says by a PROXY header whose connections it makes."""
+"""Tests of the PROXY protocol for clients behind a load balancer."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 
-OWN = "127.0.0.2"  # the balancer's address; clients and servers have another one on loopback
+OWN = "127.0.0.2"  # the load balancer's address; clients and servers use 127.0.0.1
 CLIENT = ("203.0.113.7", 4711)
 TEXT = b"PROXY TCP4 203.0.113.7 10.0.0.1 4711 10911\r\n"
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
@@ -35,7 +35,7 @@ CHECK = SIGNATURE + struct.pack(">BBH", 0x20, 0, 0)
 
 @contextlib.asynccontextmanager
 async def balancer(address, header):
-    """Relays connections to an address, with a header before each; yields where it listens."""
+    """Run a proxy that prefixes each connection with a header; yield its address."""
     host, port = address.split(":")
     open_writers = []
 
@@ -86,7 +86,7 @@ async def ask(address, tls=None):
 
 @pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("mode", ["disabled", "permissive", "enforcing"])
-def test_the_server_sees_the_client_that_the_header_names(tmp_path, mode, fast_loop):
+def test_the_server_takes_the_client_address_from_the_proxy_header(tmp_path, mode, fast_loop):
     certificates = Certificates(tmp_path)
 
     async def main():
@@ -97,18 +97,18 @@ def test_the_server_sees_the_client_that_the_header_names(tmp_path, mode, fast_l
                 async with balancer(address, header) as balanced:
                     assert await ask(balanced, tls) == b"x" * 100_000
                 seen = handler.requests[-1][0]
-                if expected is None:  # for itself
+                if expected is None:  # the load balancer's own health check
                     assert seen.peer_host == OWN
                 else:
                     assert (seen.peer_host, seen.peer_port) == expected
-            assert await ask(address, tls) == b"x" * 100_000  # beside the balancer
+            assert await ask(address, tls) == b"x" * 100_000  # a direct connection
             assert handler.requests[-1][0].peer_host == "127.0.0.1"
             await until(lambda: not len(entrance.strangers))
 
     run(main, fast_loop=fast_loop)
 
 
-def test_a_header_counts_from_balancers_only_and_they_have_to_send_one(tmp_path, caplog):
+def test_only_balancers_may_send_a_proxy_header_and_they_must(tmp_path, caplog):
     async def main():
         async with serving(Certificates(tmp_path).section()) as (handler, _, address):
             async with raw_peer(address) as liar:
@@ -128,8 +128,8 @@ def test_a_header_counts_from_balancers_only_and_they_have_to_send_one(tmp_path,
     assert "sends no PROXY header" in warnings[1]
 
 
-def test_strangers_are_counted_by_their_own_addresses(tmp_path):
-    """One who opens connections in a loop keeps out nobody who comes by the same balancer."""
+def test_pending_connections_are_limited_by_client_address(tmp_path):
+    """One client's many connections must not lock out others behind the same balancer."""
     limits = StrangerLimits(connections_per_address_max=2)
 
     def hosts(entrance):
@@ -143,7 +143,7 @@ def test_strangers_are_counted_by_their_own_addresses(tmp_path):
             raw_peer(other),
             raw_peer(one) as first,
         ):
-            # Until its header is read, a connection counts as the balancer's own.
+            # Until its header is read, a connection counts against the balancer's address.
             await until(lambda: hosts(known) == ["203.0.113.7", "203.0.113.8"])
             async with raw_peer(one):
                 await until(lambda: hosts(known) == ["203.0.113.7"] * 2 + ["203.0.113.8"])
@@ -154,7 +154,7 @@ def test_strangers_are_counted_by_their_own_addresses(tmp_path):
     run(main)
 
 
-def test_audit_and_rules_of_a_broker_go_by_the_client(tmp_path, caplog):
+def test_the_audit_log_records_the_client_address(tmp_path, caplog):
     caplog.set_level(logging.INFO, "dledger.audit")
     path = tmp_path / "credentials.toml"
     write_credentials(path, make_credentials("root"))

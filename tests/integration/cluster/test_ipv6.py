@@ -1,4 +1,4 @@
-"""A host that has no other address than an IPv6 one."""
+"""Tests of a cluster and its clients on IPv6 only."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""Replicas added, removed and rebuilt between real processes, with traffic."""
+"""Tests of adding, removing and rebuilding replica processes under load."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ SETTINGS = {"log_level": "INFO", "store": {"segment_bytes": 4 * 1024 * 1024}}
 def running(directory: Path, replicas: int = 3) -> Iterator[LocalCluster]:
     spec = ClusterSpec(replicas=replicas, port_base=free_port_base(20), settings=SETTINGS)
     with LocalCluster(directory, spec) as cluster:
-        cluster.wait(whole)  # a leader that has not met them all refuses changes
+        cluster.wait(whole)  # the leader rejects changes until all replicas have connected
         yield cluster
 
 
 class Traffic:
-    """Sends numbers, one after the other, and remembers what was acknowledged."""
+    """A thread that sends consecutive numbers and records the acknowledged ones."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.acknowledged: list[int] = []
@@ -55,7 +55,7 @@ class Traffic:
         self._thread.join()
 
     def grow(self, count: int) -> None:
-        """Waits until so many more are acknowledged."""
+        """Wait until `count` more sends are acknowledged."""
         goal = len(self.acknowledged) + count
         wait_until(lambda: len(self.acknowledged) >= goal, "messages are acknowledged")
 
@@ -72,7 +72,7 @@ class Traffic:
 
 
 def a_follower(cluster: LocalCluster, log_bytes: int = 0) -> str:
-    """Returns the id of one that has so much of the log."""
+    """Return the id of a follower whose log is larger than `log_bytes`."""
 
     def found(status: ClusterStatus) -> list[str]:
         return [
@@ -90,7 +90,7 @@ def create_topic(cluster: LocalCluster) -> None:
 
 
 def stored(cluster: LocalCluster) -> list[int]:
-    """Reads everything back."""
+    """Return the numbers of all stored messages."""
     with PullConsumer("reader", nameserver=cluster.nameserver) as consumer:
         [queue] = consumer.queues("t")
         end = consumer.offset_max(queue)
@@ -102,7 +102,7 @@ def stored(cluster: LocalCluster) -> list[int]:
 
 
 def check(cluster: LocalCluster, traffic: Traffic) -> None:
-    """Everything acknowledged is there, once, in order; and all logs are equal, byte by byte."""
+    """Check that acknowledged sends are stored once, in order, and all logs are identical."""
     found = stored(cluster)
     assert len(found) == len(set(found))
     assert found == sorted(found)
@@ -119,11 +119,11 @@ def check(cluster: LocalCluster, traffic: Traffic) -> None:
             contents.add(b"".join(path.read_bytes().rstrip(b"\0") for path in segments))
         return len(contents) == 1
 
-    # A leader may write something of its own in between.
+    # The leader may append an internal entry between the checks.
     wait_until(lambda: equal() and same_bytes(), "all replicas have the same")
 
 
-def test_a_corrupt_replica_refuses_is_rebuilt_and_is_equal_again(tmp_path: Path) -> None:
+def test_a_corrupt_replica_fails_to_start_and_is_rebuilt(tmp_path: Path) -> None:
     said: list[str] = []
     with running(tmp_path) as cluster:
         create_topic(cluster)
@@ -141,7 +141,7 @@ def test_a_corrupt_replica_refuses_is_rebuilt_and_is_equal_again(tmp_path: Path)
             LocalMembers(cluster, said.append).rebuild(victim, 60.0)
             traffic.grow(20)
         check(cluster, traffic)
-        # It counts: with it and one other there is a majority.
+        # The rebuilt replica votes: it forms a quorum with one other replica.
         cluster.kill(next(r.id for r in cluster.status().groups[0].replicas if r.id != victim))
         cluster.wait_serving()
         with Producer("after", nameserver=cluster.nameserver) as producer:
@@ -152,7 +152,7 @@ def test_a_corrupt_replica_refuses_is_rebuilt_and_is_equal_again(tmp_path: Path)
     assert said[-1] == f"{victim} has caught up and votes"
 
 
-def test_an_emptied_directory_is_refused_and_names_the_command(tmp_path: Path) -> None:
+def test_a_wiped_replica_fails_to_start_and_names_the_rebuild_command(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         victim = a_follower(cluster)
         cluster.kill(victim)
@@ -177,20 +177,20 @@ def test_a_group_is_replaced_replica_by_replica_under_load(tmp_path: Path) -> No
                 traffic.grow(10)
                 leader = cluster.wait_serving().groups[0].leader
                 assert leader is not None
-                members.remove(leader)  # it hands over first
+                members.remove(leader)  # transfers leadership first
                 traffic.grow(10)
         check(cluster, traffic)
         names = {replica.id for replica in cluster.status().groups[0].replicas}
         assert len(names) == 3
         assert len(names - {"broker-a-0", "broker-a-1", "broker-a-2"}) >= 1
-        # And it starts again as it is now.
+        # The group restarts with its new membership.
         cluster.stop()
         cluster.start()
         cluster.wait_serving()
         check(cluster, traffic)
 
 
-def test_what_would_cost_the_majority_is_refused(tmp_path: Path) -> None:
+def test_a_removal_that_would_lose_the_quorum_is_rejected(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         status = cluster.wait(whole).groups[0]
         down, other = (r.id for r in status.replicas if r.id != status.leader)
@@ -198,10 +198,10 @@ def test_what_would_cost_the_majority_is_refused(tmp_path: Path) -> None:
         with pytest.raises(BrokerResponseError, match="lose its majority"):
             LocalMembers(cluster).remove(other)
         assert cluster.pid(other)
-        LocalMembers(cluster).rebuild(down, 60.0)  # which is not the one that runs
+        LocalMembers(cluster).rebuild(down, 60.0)  # the dead replica can be rebuilt
 
 
-def test_a_replica_that_its_group_needs_is_not_stopped_for_a_rebuild(tmp_path: Path) -> None:
+def test_the_only_replica_is_not_stopped_for_a_rebuild(tmp_path: Path) -> None:
     with running(tmp_path, replicas=1) as cluster:
         pid = cluster.pid("broker-a-0")
         with pytest.raises(CommandError, match="broker-a-0 cannot be removed"):
@@ -210,7 +210,7 @@ def test_a_replica_that_its_group_needs_is_not_stopped_for_a_rebuild(tmp_path: P
         cluster.wait_serving()
 
 
-def test_no_replica_is_planned_for_a_group_that_nobody_leads(tmp_path: Path) -> None:
+def test_no_replica_is_added_to_the_layout_without_a_leader(tmp_path: Path) -> None:
     with running(tmp_path, replicas=1) as cluster:
         cluster.kill("broker-a-0", signal.SIGKILL)
         with pytest.raises(DLedgerError):
@@ -220,7 +220,7 @@ def test_no_replica_is_planned_for_a_group_that_nobody_leads(tmp_path: Path) -> 
             LocalMembers(cluster).add("absent", 60.0)
 
 
-def test_replicas_name_those_who_belong_to_the_group_now(tmp_path: Path) -> None:
+def test_replicas_report_the_current_membership(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         gone = a_follower(cluster)
         LocalMembers(cluster).remove(gone)

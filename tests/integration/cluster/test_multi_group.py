@@ -1,4 +1,4 @@
-"""Several broker groups: one of them dies, one is slow, one is added; order topics stay put."""
+"""Tests of clients with several broker groups, of which one dies, is slow or is added."""
 
 import asyncio
 import itertools
@@ -30,12 +30,12 @@ def producer_of(cluster, **settings):
 
 
 class Load:
-    """Sends numbered messages one by one until stopped; keeps what became of each."""
+    """A task that sends numbered messages sequentially and records each outcome."""
 
     def __init__(self, producer):
         self.producer = producer
         self.acknowledged = {}  # number -> broker name
-        self.attempts = []  # how many each of these needed
+        self.attempts = []  # attempts per acknowledged send
         self.failed = {}
         self.running = True
 
@@ -62,12 +62,12 @@ class Load:
         await self.until(lambda: len(self.acknowledged) >= target, f"{count} more messages")
 
 
-def test_producers_go_on_with_the_other_groups_when_one_is_wholly_killed():
+def test_producers_use_other_broker_groups_when_one_is_killed():
     async def main():
         async with AsyncLocalCluster(replicas=3, groups=[3, 1]) as cluster:
             await cluster.create_topic(TOPIC)
             async with producer_of(cluster) as producer:
-                # Six at a time, so that some are on their way to the group that dies.
+                # Use six senders so that some sends are in flight to the group that dies.
                 loads = [Load(producer) for _ in range(6)]
                 tasks = [asyncio.create_task(load.run()) for load in loads]
                 for load in loads:
@@ -81,19 +81,19 @@ def test_producers_go_on_with_the_other_groups_when_one_is_wholly_killed():
                 await asyncio.gather(*tasks)
                 late = [list(load.acknowledged.values())[-40:] for load in loads]
                 assert {name for names in late for name in names} == {"broker-b"}
-                # What was on its way when the group died may fail, as unknown; nothing after that.
+                # Only sends in flight when the group died may fail, with an unknown outcome.
                 failed = [error for load in loads for error in load.failed.values()]
                 assert len(failed) <= len(loads)
                 assert not any(error.definite for error in failed)
-                # Nor does anything later try the dead group first.
+                # Later sends do not try the dead group first.
                 attempts = [count for load in loads for count in load.attempts[-40:]]
                 assert sum(attempts) < 1.5 * len(attempts)
 
     asyncio.run(main())
 
 
-def test_a_slow_group_is_left_alone():
-    """A group that answers, but only after 0.7 s, gets few messages instead of every other one."""
+def test_producers_avoid_a_slow_broker_group():
+    """A broker group that takes 0.7 s to respond gets far less than half of the messages."""
 
     async def share_of_the_slow_one(isolate):
         async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
@@ -137,7 +137,7 @@ def test_a_group_is_added_while_messages_are_sent_and_consumed():
             config = PushConsumerConfig(
                 session=SESSION, suspend_s=0.5, rebalance_interval_s=0.5, commit_interval_s=0.2
             )
-            # From the end; but the queues of the new group must be read from their beginning.
+            # The consumer starts at the latest offset, but must read new queues from the start.
             consumer = AsyncPushConsumer(
                 "cg", subscriptions={TOPIC: "*"}, nameserver=cluster.nameserver, config=config
             )
@@ -174,7 +174,7 @@ def test_a_group_is_added_while_messages_are_sent_and_consumed():
     asyncio.run(main())
 
 
-def test_keys_of_an_order_topic_stay_where_they_are():
+def test_keys_of_an_order_topic_keep_their_queues():
     async def main():
         async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
             await cluster.create_topic(TOPIC, queue_count=2)
@@ -193,12 +193,12 @@ def test_keys_of_an_order_topic_stay_where_they_are():
                     return {key: result.queue for key, result in zip(keys, results, strict=True)}
 
                 before = await places()
-                await impatient.queues(TOPIC)  # knows them too, before one is gone
+                await impatient.queues(TOPIC)  # cache the route before the kill
                 assert {queue.broker_name for queue in before.values()} == {"broker-a", "broker-b"}
                 added = await cluster.add_group(1)
                 await cluster.create_topic(TOPIC, queue_count=2, groups=[added])
                 await cluster.kill("broker-b-0")
-                await asyncio.sleep(2 * SESSION.route_poll_s)  # the route has changed twice
+                await asyncio.sleep(2 * SESSION.route_poll_s)  # let producers see the new route
                 alive = {key: at for key, at in before.items() if at.broker_name == "broker-a"}
                 assert await places(alive) == alive
                 sends = [

@@ -1,4 +1,4 @@
-"""Our clients, and one that behaves as the official ones, while real leaders die or stop."""
+"""Tests of Python and RocketMQ-style clients while broker processes are killed or suspended."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ def produce(cluster: LocalCluster, bodies: list[bytes], queue: int | None = 0) -
             future.result(60)
 
 
-# --- consumers that wait ------------------------------------------------------------------------
+# --- long polls ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_waiting_consumers_go_on_at_the_next_leader(
+def test_long_polling_consumers_move_to_the_next_leader(
     cluster: LocalCluster, number: signal.Signals
 ) -> None:
-    """Their pulls wait at the leader for up to 15 s and 20 s; nobody answers those any more."""
+    """Their pulls wait up to 15 s and 20 s at the old leader, which never responds."""
 
     async def scenario() -> tuple[float, float]:
         push = AsyncPushConsumer(
@@ -107,7 +107,7 @@ async def _timed_poll(consumer: AsyncPushConsumer, clock: LoopTime) -> float:
     return clock.seconds
 
 
-def test_a_stopped_follower_holds_no_consumer_up(cluster: LocalCluster) -> None:
+def test_a_suspended_follower_does_not_delay_consumers(cluster: LocalCluster) -> None:
     produce(cluster, [b"x"])
     follower = followers(cluster, wait_leader(cluster))[0]
     cluster.kill(follower, signal.SIGSTOP)
@@ -130,15 +130,15 @@ def test_a_stopped_follower_holds_no_consumer_up(cluster: LocalCluster) -> None:
             pull_s = clock.seconds
     finally:
         cluster.kill(follower, signal.SIGCONT)
-    assert push_s < 2.5  # an answer is waited for for 3 s
+    assert push_s < 2.5  # the request timeout is 3 s
     assert pull_s < 2.5
 
 
 # --- committed offsets --------------------------------------------------------------------------
 
 
-def test_a_pull_consumer_goes_on_where_the_group_committed(cluster: LocalCluster) -> None:
-    """Half is consumed and committed, the leader dies, a new consumer of the group goes on."""
+def test_a_pull_consumer_resumes_at_the_committed_offset(cluster: LocalCluster) -> None:
+    """Commit half of the messages, kill the leader and continue with a new consumer."""
     bodies = numbers(2000)
     produce(cluster, bodies)
     with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
@@ -157,7 +157,7 @@ def test_a_pull_consumer_goes_on_where_the_group_committed(cluster: LocalCluster
     assert first + second == bodies
 
 
-def test_a_push_consumer_goes_on_where_the_group_committed(cluster: LocalCluster) -> None:
+def test_a_push_consumer_resumes_at_the_committed_offset(cluster: LocalCluster) -> None:
     bodies = numbers(2000)
     produce(cluster, bodies, queue=None)
 
@@ -167,7 +167,7 @@ def test_a_push_consumer_goes_on_where_the_group_committed(cluster: LocalCluster
             subscriptions={"t": "*"},
             nameserver=cluster.nameserver,
             consume_from=ConsumeFrom.EARLIEST,
-            # Only what is committed by hand counts.
+            # Disable periodic commits.
             config=PushConsumerConfig(commit_interval_s=3600),
         )
 
@@ -175,7 +175,7 @@ def test_a_push_consumer_goes_on_where_the_group_committed(cluster: LocalCluster
         half = [m.body for m in itertools.islice(first.messages(idle_timeout_s=60), 1000)]
         first.commit()
         cluster.kill(wait_leader(cluster))
-        # Leaving commits what was processed, at the new leader: the last message included.
+        # Closing commits all processed messages, including the last, at the new leader.
     with consumer() as second:
         rest = [m.body for m in itertools.islice(second.messages(idle_timeout_s=60), 1000)]
         rest += [m.body for m in second.messages(idle_timeout_s=1)]
@@ -189,7 +189,7 @@ def test_a_push_consumer_goes_on_where_the_group_committed(cluster: LocalCluster
 
 
 def test_two_members_share_the_queues_while_leaders_die(cluster: LocalCluster) -> None:
-    """One joins and one leaves during fail-overs; all is delivered, and in the end once."""
+    """A member joins and leaves around failovers, and every message is delivered."""
 
     async def consume(consumer: AsyncPushConsumer, seen: list[bytes]) -> None:
         async for message in consumer:
@@ -259,11 +259,11 @@ def test_two_members_share_the_queues_while_leaders_die(cluster: LocalCluster) -
     assert {*seen_one, *seen_two} == set(numbers(sent))
 
 
-# --- clients that know nothing of Raft ----------------------------------------------------------
+# --- clients unaware of Raft --------------------------------------------------------------------
 
 
-def test_a_follower_serves_clients_that_know_nothing_of_leaders(cluster: LocalCluster) -> None:
-    """As official clients between two looks at the route: 310 and 11, without `dlNoForward`."""
+def test_a_follower_serves_clients_with_a_stale_route(cluster: LocalCluster) -> None:
+    """Like RocketMQ's clients, use SEND_MESSAGE_V2 and PULL_MESSAGE without `dlNoForward`."""
 
     async def scenario() -> None:
         leader = wait_leader(cluster)
@@ -282,14 +282,14 @@ def test_a_follower_serves_clients_that_know_nothing_of_leaders(cluster: LocalCl
                 {"consumerGroup": "g", "topic": "t", "queueId": "0", "commitOffset": "1"},
             )
             assert answer.code == 0
-            # A pull that waits at the follower gets what comes through the leader.
+            # A long poll at the follower gets a message appended by the leader.
             waiting = asyncio.ensure_future(client.pull("t", 1, wait_ms=15_000, group="g"))
             await asyncio.sleep(0.2)
             answer = await client.send("t", b"again")
             assert answer.code == 0
             answer = await waiting
             assert [message.body for message in iter_stored(answer.body)] == [b"again"]
-            # In the middle of an election the request waits for its end.
+            # A request during an election waits for the new leader.
             await asyncio.to_thread(cluster.kill, leader)
             answer = await client.send("t", b"during")
             assert answer.code == 0, answer.remark
@@ -306,7 +306,7 @@ def test_a_follower_serves_clients_that_know_nothing_of_leaders(cluster: LocalCl
     asyncio.run(scenario())
 
 
-def test_a_follower_soon_answers_when_the_leader_is_stopped(cluster: LocalCluster) -> None:
+def test_a_follower_responds_promptly_when_the_leader_is_suspended(cluster: LocalCluster) -> None:
     async def scenario() -> None:
         leader = wait_leader(cluster)
         client = TestClient(address_of(cluster, followers(cluster, leader)[0]))
@@ -327,7 +327,7 @@ def test_a_follower_soon_answers_when_the_leader_is_stopped(cluster: LocalCluste
     asyncio.run(scenario())
 
 
-# --- what the guide promises --------------------------------------------------------------------
+# --- documentation examples ---------------------------------------------------------------------
 
 
 def python_blocks(page: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""What a cluster of real processes must stand: kills, stops, damage, full disks, strangers."""
+"""Tests of broker processes under kills, pauses, corruption, full disks and invalid input."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests.support.waiting import wait_until
 MIB = 1024 * 1024
 QUEUE = MessageQueue("t", "broker-a", 0)
 SETTINGS = {"store": {"segment_bytes": 4 * MIB}}
-# For tests in which nothing may cost an election: a busy machine causes none either.
+# For tests that expect no election: long enough that a busy machine causes none.
 PATIENT = {
     "election_timeout_min_ms": 1500,
     "election_timeout_max_ms": 2500,
@@ -71,11 +71,11 @@ def restart(cluster: LocalCluster, name: str) -> None:
     cluster.wait(lambda status: status.groups[0].replica(name).answers)
 
 
-# --- killed and stopped -------------------------------------------------------------------------
+# --- killed and suspended -----------------------------------------------------------------------
 
 
-def test_random_replicas_killed_at_random_moments_under_load(cluster: LocalCluster) -> None:
-    """The leader every other time, and again before all have caught up."""
+def test_random_kills_under_load_lose_no_message(cluster: LocalCluster) -> None:
+    """Every second kill hits the leader, without waiting for replicas to catch up."""
     chance = random.Random(7)
     names = [place.id for _, place in cluster.layout.replicas()]
     with Load(cluster.nameserver) as load:
@@ -93,7 +93,7 @@ def test_random_replicas_killed_at_random_moments_under_load(cluster: LocalClust
     cluster.wait(whole)
 
 
-def test_all_killed_at_once_in_the_middle_of_writes_again_and_again(
+def test_repeatedly_killing_all_replicas_loses_no_message(
     cluster: LocalCluster,
 ) -> None:
     chance = random.Random(8)
@@ -116,8 +116,10 @@ def test_all_killed_at_once_in_the_middle_of_writes_again_and_again(
     cluster.wait(whole)
 
 
-def test_a_stopped_follower_costs_no_memory_and_no_leader(patient_cluster: LocalCluster) -> None:
-    """benchmarks/slow_follower.py stops it for 30 s."""
+def test_a_suspended_follower_causes_no_memory_growth_or_election(
+    patient_cluster: LocalCluster,
+) -> None:
+    """benchmarks/slow_follower.py runs this scenario with a 30 s pause."""
     cluster = patient_cluster
     leader = wait_leader(cluster)
     leader_pid = cluster.pid(leader)
@@ -150,7 +152,7 @@ def _lag(status, name: str) -> int:
     return newest - (group.replica(name).applied_index or 0)
 
 
-def test_a_stopped_leader_is_replaced_and_follows_when_it_wakes(cluster: LocalCluster) -> None:
+def test_a_suspended_leader_is_replaced_and_resumes_as_a_follower(cluster: LocalCluster) -> None:
     with Load(cluster.nameserver) as load:
         load.wait_acknowledged(200)
         leader = wait_leader(cluster)
@@ -168,7 +170,7 @@ def test_a_stopped_leader_is_replaced_and_follows_when_it_wakes(cluster: LocalCl
     assert cluster.wait(whole).groups[0].leader == successor
 
 
-# --- damage -------------------------------------------------------------------------------------
+# --- corruption ---------------------------------------------------------------------------------
 
 
 def segments(cluster: LocalCluster, name: str) -> list[Path]:
@@ -185,7 +187,7 @@ def fill(cluster: LocalCluster, count: int, size: int) -> None:
             future.result(60)
 
 
-def test_a_torn_last_record_is_cut_and_comes_again_from_the_others(cluster: LocalCluster) -> None:
+def test_a_torn_last_record_is_truncated_and_the_replica_catches_up(cluster: LocalCluster) -> None:
     with Load(cluster.nameserver) as load:
         load.wait_acknowledged(500)
         victim = wait_leader(cluster)
@@ -201,7 +203,7 @@ def test_a_torn_last_record_is_cut_and_comes_again_from_the_others(cluster: Loca
 
 
 def _tear(segment: Path) -> None:
-    """Leaves half of the next record, as a crash in the middle of a write does."""
+    """Append half a record, as a crash during a write would."""
     base = int(segment.name)
     scanner = RecordScanner(
         memoryview(segment.read_bytes()), base, index=0, term=0, record_bytes_max=16 * MIB
@@ -222,7 +224,7 @@ def flip_bit(segment: Path, place: int) -> None:
 
 
 def make_leader(cluster: LocalCluster, name: str) -> None:
-    """Kills other leaders until this replica leads."""
+    """Kill and restart leaders until the named replica is elected."""
     for _ in range(50):
         leader = wait_leader(cluster)
         if leader == name:
@@ -234,7 +236,7 @@ def make_leader(cluster: LocalCluster, name: str) -> None:
     raise AssertionError(f"{name} never led")
 
 
-def test_a_flipped_bit_is_refused_with_its_place_and_the_group_goes_on(
+def test_a_flipped_bit_stops_one_replica_and_reports_the_offset(
     cluster: LocalCluster,
 ) -> None:
     fill(cluster, 300, 1000)
@@ -260,7 +262,7 @@ def test_a_flipped_bit_is_refused_with_its_place_and_the_group_goes_on(
 
 
 def test_a_flipped_bit_in_an_old_segment_is_found_when_it_is_read(cluster: LocalCluster) -> None:
-    """Opening reads the newest segment only. The reader gets the right bytes all the same."""
+    """Startup scans only the newest segment. The consumer still gets correct data."""
     fill(cluster, 8000, 1000)
     victim = followers(cluster, wait_leader(cluster))[0]
     cluster.kill(victim)
@@ -313,7 +315,7 @@ def cluster_on_small_disks(
 
 
 def take_space(directory: Path, leave_bytes: int) -> Path:
-    """Fills the file system of a directory, whatever else is written there meanwhile."""
+    """Fill the directory's file system despite concurrent writes; return the ballast file."""
     ballast = directory / "ballast"
 
     def is_filled() -> bool:
@@ -333,12 +335,12 @@ def take_space(directory: Path, leave_bytes: int) -> Path:
     return ballast
 
 
-def test_full_disks_refuse_definitely_serve_reads_and_recover(tmp_path: Path) -> None:
+def test_full_disks_reject_sends_definitely_serve_reads_and_recover(tmp_path: Path) -> None:
     names = [f"broker-a-{number}" for number in range(3)]
     with cluster_on_small_disks(tmp_path, names) as cluster:
         fill(cluster, 100, 1000)
         ballasts = [take_space(cluster.directory / name, MIB) for name in names]
-        time.sleep(2)  # the gate has looked, every 0.1 s
+        time.sleep(2)  # let the disk check run (every 0.1 s)
         with impatient(cluster) as producer:
             with pytest.raises(DLedgerError) as caught:
                 for _ in range(200):
@@ -348,7 +350,7 @@ def test_full_disks_refuse_definitely_serve_reads_and_recover(tmp_path: Path) ->
             with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
                 messages = consumer.pull(QUEUE, timeout_s=60)
                 assert messages[0].body.startswith(b"0 ")
-            # A new leader can be had, and reads, on full disks as well.
+            # Elections and reads also work on full disks.
             leader = wait_leader(cluster)
             cluster.kill(leader)
             assert wait_leader(cluster) != leader
@@ -383,8 +385,8 @@ def log_sizes(cluster: LocalCluster) -> list[int]:
     return [replica.log_bytes for replica in cluster.wait(all_answer).groups[0].replicas]
 
 
-def test_disks_that_fill_up_to_the_last_byte_under_load(tmp_path: Path) -> None:
-    """Faster than anybody looks: what is committed has to wait for room to be applied."""
+def test_a_group_recovers_from_disks_that_fill_completely_under_load(tmp_path: Path) -> None:
+    """The disks fill between checks, so committed entries wait for space to be applied."""
     names = [f"broker-a-{number}" for number in range(3)]
     with cluster_on_small_disks(tmp_path, names) as cluster:
         with Load(cluster.nameserver, send_timeout_s=2.0) as load:
@@ -403,7 +405,7 @@ def test_disks_that_fill_up_to_the_last_byte_under_load(tmp_path: Path) -> None:
         assert not cluster.failures()
 
 
-def test_a_leader_with_more_room_than_its_followers_refuses_definitely(tmp_path: Path) -> None:
+def test_a_leader_rejects_definitely_when_follower_disks_are_full(tmp_path: Path) -> None:
     followers = ["broker-a-1", "broker-a-2"]
     with cluster_on_small_disks(tmp_path, followers, retention_free_bytes=0) as cluster:
         make_leader(cluster, "broker-a-0")
@@ -420,8 +422,8 @@ def test_a_leader_with_more_room_than_its_followers_refuses_definitely(tmp_path:
         cluster.wait(whole)
 
 
-def test_full_disks_of_followers_get_room_from_old_messages(tmp_path: Path) -> None:
-    """Four times as much as they hold, with retention that looks at the leader's large disk."""
+def test_retention_frees_space_on_followers_with_smaller_disks(tmp_path: Path) -> None:
+    """Send four times the followers' capacity while the leader's disk has ample space."""
     followers = ["broker-a-1", "broker-a-2"]
     with cluster_on_small_disks(tmp_path, followers, retention_free_bytes=MIB) as cluster:
         make_leader(cluster, "broker-a-0")
@@ -432,7 +434,7 @@ def test_full_disks_of_followers_get_room_from_old_messages(tmp_path: Path) -> N
         cluster.wait(whole)
 
 
-def test_a_full_disk_of_a_follower_stops_nobody_else(tmp_path: Path) -> None:
+def test_a_full_disk_on_one_follower_does_not_affect_the_group(tmp_path: Path) -> None:
     with cluster_on_small_disks(tmp_path, ["broker-a-0"], raft=PATIENT) as cluster:
         if wait_leader(cluster) == "broker-a-0":
             cluster.kill("broker-a-0")
@@ -451,7 +453,7 @@ def test_a_full_disk_of_a_follower_stops_nobody_else(tmp_path: Path) -> None:
         assert not cluster.failures()
 
 
-def test_a_leader_whose_disk_is_full_hands_over_to_one_that_has_room(tmp_path: Path) -> None:
+def test_a_leader_with_a_full_disk_transfers_leadership(tmp_path: Path) -> None:
     with cluster_on_small_disks(tmp_path, ["broker-a-0"]) as cluster:
         leader = "broker-a-0"
         make_leader(cluster, leader)
@@ -475,7 +477,7 @@ def test_a_leader_whose_disk_is_full_hands_over_to_one_that_has_room(tmp_path: P
         cluster.wait(whole)
 
 
-# --- wrong starts -------------------------------------------------------------------------------
+# --- startup errors -----------------------------------------------------------------------------
 
 
 def start_directly(cluster: LocalCluster, name: str) -> subprocess.CompletedProcess:
@@ -498,7 +500,7 @@ def complaint(done: subprocess.CompletedProcess, code: int) -> str:
     return line
 
 
-def test_each_wrong_start_says_so_in_one_line_and_harms_nobody(cluster: LocalCluster) -> None:
+def test_each_startup_error_is_one_line_and_leaves_the_group_intact(cluster: LocalCluster) -> None:
     victim = followers(cluster, wait_leader(cluster))[0]
     config = cluster.directory / victim / "broker.toml"
     good = config.read_text()
@@ -548,7 +550,7 @@ def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
         assert "Read-only file system" in line
 
 
-# --- strangers ----------------------------------------------------------------------------------
+# --- invalid input ------------------------------------------------------------------------------
 
 FRAME = struct.Struct(">II")
 
@@ -570,13 +572,13 @@ def garbage(chance: random.Random) -> list[bytes]:
         FRAME.pack(4 + 2, 2) + b"[]",
         whole_frame.replace(b'"opaque":1', b'"opaque":"'),
         b"\0" * 65536,
-        struct.pack(">I", 4000) + chance.randbytes(4000),  # a hello of the right size
+        struct.pack(">I", 4000) + chance.randbytes(4000),  # random bytes with a valid hello length
         b"",
         b"\0",
     ]
 
 
-def test_strangers_on_every_port_harm_nobody(patient_cluster: LocalCluster) -> None:
+def test_garbage_on_every_port_does_not_affect_the_cluster(patient_cluster: LocalCluster) -> None:
     cluster = patient_cluster
     leader = wait_leader(cluster)
     term = cluster.status().groups[0].term
@@ -615,7 +617,9 @@ def test_strangers_on_every_port_harm_nobody(patient_cluster: LocalCluster) -> N
         assert " ERROR " not in log
 
 
-def test_silent_strangers_on_the_raft_port_are_sent_away(patient_cluster: LocalCluster) -> None:
+def test_idle_pending_connections_on_the_raft_port_are_closed(
+    patient_cluster: LocalCluster,
+) -> None:
     cluster = patient_cluster
     leader = wait_leader(cluster)
     host, port = raft_address_of(cluster, leader).split(":")

@@ -1,4 +1,4 @@
-"""Servers of a plan as systemd runs them: ready, alive, stopping; and lines for its journal."""
+"""Tests of the servers' systemd integration: notifications, watchdog and journal format."""
 
 import os
 import re
@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @pytest.fixture
 def plan(tmp_path):
-    """The plan of a cluster on one host, on a loopback address that nobody else uses."""
+    """Write a single-host cluster plan with a loopback address derived from the pid."""
     number = os.getpid()
     host = f"127.{100 + number % 100}.{number // 100 % 250}.1"
     path = tmp_path / "dledger.toml"
@@ -26,7 +26,7 @@ def plan(tmp_path):
 
 
 class Systemd:
-    """Starts a server and hears what it says, as systemd does."""
+    """A fake systemd that starts a server and receives its notifications."""
 
     def __init__(self, directory, arguments):
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -39,7 +39,7 @@ class Systemd:
                 **os.environ,
                 "PYTHONPATH": str(ROOT),
                 "NOTIFY_SOCKET": str(directory / "notify"),
-                # Signs of life each second: the system keeps ten for a test that is kept waiting.
+                # One ping per second. The socket buffers ten if the test is delayed.
                 "WATCHDOG_USEC": "3000000",
                 "JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}",
             }
@@ -56,14 +56,14 @@ class Systemd:
         self._socket.close()
 
     def wait(self, what):
-        """Returns the first message with a text in it."""
+        """Return the next notification that contains the given text."""
         while True:
             message = self._socket.recv(4096).decode()
             if what in message:
                 return message
 
 
-def test_a_log_file_is_kept_by_the_server(tmp_path, plan):
+def test_a_server_with_a_log_file_writes_nothing_to_the_journal(tmp_path, plan):
     log = tmp_path / "logs" / "nameserver.log"
     command = ["nameserver", "start", "--cluster", str(plan), "--log-file", str(log)]
     with Systemd(tmp_path, command) as systemd:
@@ -78,7 +78,7 @@ def test_a_log_file_is_kept_by_the_server(tmp_path, plan):
     ("server", "status"),
     [("broker", "STATUS=broker-a-0: leader of broker-a"), ("nameserver", "STATUS=nameserver at")],
 )
-def test_a_server_tells_systemd_how_it_is(tmp_path, plan, server, status):
+def test_a_server_notifies_systemd_of_its_state(tmp_path, plan, server, status):
     with Systemd(tmp_path, [server, "start", "--cluster", str(plan)]) as systemd:
         systemd.wait("READY=1")
         assert "WATCHDOG=1" in systemd.wait(status)

@@ -1,4 +1,4 @@
-"""From three machines with empty disks to the first message, by the words of the guide alone."""
+"""Test of the operations guide's commands on three simulated hosts with empty disks."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ def network() -> Iterator[NamespaceNetwork]:
 
 
 def blocks(title: str) -> list[list[str]]:
-    """Returns the shell commands of a section of the guide, block by block."""
+    """Return the shell commands in a section of the guide, grouped by code block."""
     section = GUIDE.read_text().partition(f"\n## {title}\n")[2].partition("\n### ")[0]
     return [text.strip().splitlines() for text in re.findall(r"```sh\n(.*?)```", section, re.S)]
 
 
 def move_to_tls(machine: Machine, address: str) -> None:
-    """Does on one machine what the guide says; the others have no certificates yet."""
+    """Follow the guide's TLS steps on one machine while the others have no certificates."""
     section = SECURITY.read_text().partition("\n### Move a running cluster to TLS\n")[2]
     create, table, again = (
         textwrap.dedent(text) for text in re.findall(r"```\w+\n(.*?)```", section, re.S)[:3]
@@ -44,7 +44,7 @@ def move_to_tls(machine: Machine, address: str) -> None:
     own = machine.home
     with (own / "dledger.toml").open("a") as plan:
         plan.write("\n" + table.replace("/etc/dledger", str(own)))
-    # No systemd here.
+    # The test has no systemd.
     install, restart, wait = again.strip().splitlines()
     assert (install, restart) == ("dledger service install", "systemctl restart 'dledger-*'")
     machine.run("dledger cluster stop && dledger cluster start --detach --timeout 1")
@@ -65,7 +65,7 @@ def test_the_guide_leads_from_empty_disks_to_the_first_message(
     *install, start = on_each
     assert "venv" in install[0]
     assert "pip install" in install[1]
-    # The reader's own addresses, and no systemd here: the guide says what to do then.
+    # Substitute the test's addresses and the guide's alternative to systemd.
     own = ",".join(network.address(name) for name in HOSTS)
     start = start.replace("10.0.0.1,10.0.0.2,10.0.0.3", own)
     start = start.replace("service install", "cluster start --detach --timeout 1")
@@ -78,9 +78,9 @@ def test_the_guide_leads_from_empty_disks_to_the_first_message(
         assert shown[0].count("voter") == 3
         assert shown[-1] == "world\n"
         move_to_tls(machines["c"], network.address("c"))
-        # Its own processes, and nobody else's, although their folders have the same names.
+        # This stops only the host's own processes, although all hosts use the same paths.
         machines["a"].run("dledger cluster stop")
-        status = "dledger status --json || test $? = 4"  # another leader may still be missing
+        status = "dledger status --json || test $? = 4"  # the election may still be running
 
         def alive() -> dict[str, bool]:
             [group] = json.loads(machines["b"].run(status))["groups"]
@@ -88,11 +88,11 @@ def test_the_guide_leads_from_empty_disks_to_the_first_message(
 
         wanted = {"broker-a-0": False, "broker-a-1": True, "broker-a-2": True}
         wait_until(lambda: alive() == wanted, "one is down")
-        # Its disk is replaced by an empty one: one command brings it back.
+        # One command rebuilds the replica after its disk is replaced.
         machines["a"].lose_disk()
         assert "broker-a-0 was rebuilt" in machines["a"].run("dledger replica rebuild")
         assert machines["b"].run("dledger status").count("voter") == 3
-        # It leaves for good, and no plan that still names it shows it as down.
+        # A removed replica is not shown as down, even if a cluster plan still lists it.
         machines["a"].run("dledger group remove-replica broker-a broker-a-0")
         machines["a"].run("dledger cluster stop")
         assert "broker-a-0" not in machines["b"].run(status)

@@ -1,4 +1,4 @@
-"""A group is exchanged under load: released replicas by today's, back again, and for good."""
+"""Tests of rolling upgrades and rollbacks between the released and the current version."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from tests.support.process_load import Load
 from tests.support.released import VERSION, Released
 from tests.support.waiting import wait_until
 
-# Differences between old and new replicas show at the next comparison of their states.
+# Compare state digests often to detect divergence between old and new replicas.
 SETTINGS = {"digest_entries": 50}
-# A replica that was away for a moment needs a snapshot.
+# Keep the log so short that a briefly stopped replica needs a snapshot.
 SHORT_LOG = {
     "store": {"segment_bytes": 1 << 19, "retention_bytes": 1 << 20, "disk_free_min_bytes": 1},
     "timing": {"retention_check_s": 0.2},
@@ -73,7 +73,7 @@ def cluster(
 
 
 class Reader:
-    """A consumer group whose member works all the time."""
+    """A push consumer that runs in a background thread."""
 
     def __init__(self, nameserver: str) -> None:
         self.seen: set[int] = set()
@@ -100,7 +100,7 @@ class Reader:
 
 
 class Features:
-    """What writes more than plain messages, used while one program leads the other."""
+    """A workload of transactions, delays, pops and topic changes for a mixed-version group."""
 
     def __init__(self, nameserver: str) -> None:
         self._settings = {"nameserver": nameserver}
@@ -112,7 +112,7 @@ class Features:
                 self._admin.create_topic(topic, queue_count=1)
 
     def use(self) -> None:
-        """Uses each once."""
+        """Use each feature once."""
         turn, self._turns = b"%d" % self._turns, self._turns + 1
         with TransactionProducer("bookings", checker=self._unasked, **self._settings) as booking:
             booking.send(Message("booked", turn), lambda *_: TransactionState.COMMIT)
@@ -128,7 +128,7 @@ class Features:
             admin.delete_topic(f"passing-{self._turns}")
 
     def check(self) -> None:
-        """Everything arrives, and nothing that was taken back."""
+        """Check that all messages arrive, except those rolled back or recalled."""
         turns = {b"%d" % turn for turn in range(self._turns)}
         for topic in ("booked", "later"):
             with PushConsumer(
@@ -147,7 +147,7 @@ class Features:
         assert sorted(self._received) == sorted(b"%s-%d" % (t, n) for t in turns for n in range(4))
 
     def _work(self, count: int) -> None:
-        """Leaves the others for the next leader."""
+        """Receive and ack `count` messages, leaving the rest for the next leader."""
         with SimpleConsumer("workers", subscriptions={"work": "*"}, **self._settings) as consumer:
             while count:
                 messages = consumer.receive(count, invisible_s=60, wait_s=30)
@@ -162,7 +162,7 @@ class Features:
 
 
 def has_caught_up(status: ClusterStatus, name: str) -> bool:
-    """Nearly, while messages come: the rest arrives before it leads."""
+    """Return whether the replica is fewer than 100 entries behind, which suffices under load."""
     [group] = status.groups
     newest = max(replica.applied_index or 0 for replica in group.replicas)
     own = group.replica(name).applied_index
@@ -170,7 +170,7 @@ def has_caught_up(status: ClusterStatus, name: str) -> bool:
 
 
 def doctor(cluster: LocalCluster) -> dict[str, str]:
-    """Returns what `dledger doctor` finds, by check."""
+    """Return the findings of `dledger doctor` by check name."""
     command = [sys.executable, "-P", "-m", "cli", "doctor", "--data", str(cluster.directory)]
     done = subprocess.run(
         [*command, "--json"], env=server_environment(), capture_output=True, check=False, timeout=60
@@ -178,7 +178,7 @@ def doctor(cluster: LocalCluster) -> dict[str, str]:
     return {found["check"]: found["text"] for found in json.loads(done.stdout)["findings"]}
 
 
-def test_a_group_is_upgraded_under_load_and_may_go_back_until_all_are(
+def test_a_rolling_upgrade_is_reversible_until_all_replicas_are_new(
     released: Released, cluster: LocalCluster
 ) -> None:
     def exchange(name: str, *, back: bool = False) -> None:
@@ -202,16 +202,16 @@ def test_a_group_is_upgraded_under_load_and_may_go_back_until_all_are(
     with Reader(cluster.nameserver) as reader:
         with Load(cluster.nameserver, in_flight=5) as load:
             exchange(A)
-            lead(A)  # a new one leads two old ones
+            lead(A)  # new leader, two old followers
             shown = doctor(cluster)
             assert f"{VERSION}: {B}, {C}; " in shown["versions"]
             assert f"broker-a: at level 0 of {NEWEST} until all" in shown["level"]
             lead(B)
             exchange(B)
-            lead(C)  # an old one leads two new ones
+            lead(C)  # old leader, two new followers
             exchange(B, back=True)
             exchange(A, back=True)
-            lead(A)  # and knows everything that they have done
+            lead(A)  # the old version reads all data that the new version wrote
             for name in (A, B, C):
                 exchange(name)
             wait_until(
@@ -224,7 +224,7 @@ def test_a_group_is_upgraded_under_load_and_may_go_back_until_all_are(
         wait_until(lambda: not load.acknowledged.keys() - reader.seen)
     features.check()
     released.run(OLD_CLIENT, cluster.nameserver)
-    assert not cluster.failures()  # nobody has stopped because its state differs
+    assert not cluster.failures()  # no replica stopped on a digest mismatch
 
     cluster.stop_one(A)
     released.start(cluster, A)
@@ -235,7 +235,9 @@ def test_a_group_is_upgraded_under_load_and_may_go_back_until_all_are(
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
-def test_snapshots_pass_from_old_to_new_and_back(released: Released, cluster: LocalCluster) -> None:
+def test_snapshots_are_compatible_between_old_and_new_replicas(
+    released: Released, cluster: LocalCluster
+) -> None:
     with Admin(nameserver=cluster.nameserver) as admin:
         admin.create_topic("t", queue_count=1)
 
@@ -263,10 +265,10 @@ def test_snapshots_pass_from_old_to_new_and_back(released: Released, cluster: Lo
     assert not cluster.failures()
 
 
-def test_a_released_cluster_gets_a_plan_and_goes_on_by_it(
+def test_a_released_cluster_migrates_to_a_cluster_plan(
     released: Released, cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    """As the guide says for 0.1, which has none: replica by replica, on the data that is there."""
+    """Follow the guide for 0.1, which has no plan: migrate each replica on its existing data."""
     plan = tmp_path / "dledger.toml"
 
     def dledger(*arguments: str) -> str:

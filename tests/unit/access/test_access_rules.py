@@ -1,4 +1,4 @@
-"""Rules, signatures and credentials files: who is let in to what."""
+"""Tests of ACL rules, request signatures and credentials files."""
 
 import pytest
 
@@ -40,8 +40,8 @@ def test_nothing_is_allowed_without_a_rule():
     assert not allowed(make_rule("Topic:orders", ["Sub"]))
 
 
-def test_one_of_several_actions_will_do_whatever_is_denied_beside_it():
-    """A producer that may not consume still has to find the topic."""
+def test_one_allowed_action_suffices_even_if_another_is_denied():
+    """A producer without permission to consume must still be able to look up the topic."""
     use = Need(Kind.TOPIC, "orders", (Action.PUB, Action.SUB, Action.GET))
     rules = [make_rule("*", ["Pub"]), make_rule("Topic:orders", ["Sub"], allow=False)]
     assert allowed(*rules, need=use)
@@ -51,12 +51,12 @@ def test_one_of_several_actions_will_do_whatever_is_denied_beside_it():
 @pytest.mark.parametrize(
     "resource", ["Topic:orders", "topic: orders ", "Topic:ord*", "Topic:*", "*"]
 )
-def test_a_rule_names_a_topic_its_beginning_or_all(resource):
+def test_a_rule_matches_by_name_prefix_or_wildcard(resource):
     assert allowed(make_rule(resource, ["pub"]))
     assert allowed(make_rule(resource, ["Any"]))
 
 
-def test_the_most_exact_rule_decides_and_deny_before_allow():
+def test_the_most_specific_rule_wins_and_deny_breaks_ties():
     everything = make_rule("*", ["All"])
     no_orders = make_rule("Topic:ord*", ["Pub"], allow=False)
     assert not allowed(everything, no_orders)
@@ -70,7 +70,7 @@ def test_the_most_exact_rule_decides_and_deny_before_allow():
     ("place", "fits"),
     [("10.0.0.0/8", True), ("10.1.2.3", True), ("10.1.*", True), ("10.2.*", False), ("::1", False)],
 )
-def test_a_rule_may_hold_for_some_addresses(place, fits):
+def test_a_rule_can_be_limited_to_source_addresses(place, fits):
     assert allowed(make_rule("*", ["All"], [place])) is fits
 
 
@@ -79,13 +79,13 @@ def test_a_rule_may_hold_for_some_addresses(place, fits):
     [("orders", ["Pub"], []), ("Topic:", ["Pub"], []), ("Topic:a*b", ["Pub"], []),
      ("Topic:a", ["Publish"], []), ("Topic:a", [], []), ("Topic:a", ["Pub"], ["somewhere"])],
 )  # fmt: skip
-def test_a_rule_that_means_nothing_is_refused(resource, actions, sources):
+def test_an_invalid_rule_is_rejected(resource, actions, sources):
     with pytest.raises(InvalidParameterError):
         make_rule(resource, actions, sources)
 
 
-def test_signatures_are_those_of_official_clients():
-    # HMAC-SHA1 over the values in the order of their names, and the body, computed by openssl.
+def test_signatures_match_those_of_rocketmqs_clients():
+    # HMAC-SHA1 of the values, sorted by field name, and the body. Computed with openssl.
     fields = {"topic": "t", "AccessKey": "rocketmq2", "b": "x"}
     made = sign("12345678", fields, b"body")
     assert made == "oz4JuUS4T6rrkjiksxINm3Cf/SQ="
@@ -97,14 +97,14 @@ def test_signatures_are_those_of_official_clients():
     assert is_signed("12345678", zoned, b"body")
 
 
-def test_the_date_of_a_grpc_call_is_signed_in_either_case():
+def test_a_grpc_date_signature_is_case_insensitive():
     signature = "00E9E68F105FA9C23210E16A6F1C520A2E692071"
     assert is_signed_date("yourSecretKey", "20260102T030405Z", signature)
     assert is_signed_date("yourSecretKey", "20260102T030405Z", signature.lower())
     assert not is_signed_date("yourSecretKey", "20260102T030406Z", signature)
 
 
-def test_a_credentials_file_is_read_back_and_is_nobody_elses(tmp_path):
+def test_a_credentials_file_round_trips_and_must_be_private(tmp_path):
     made, path = make_credentials(), tmp_path / "credentials.toml"
     write_credentials(path, made)
     assert path.stat().st_mode & 0o777 == 0o600
@@ -117,7 +117,7 @@ def test_a_credentials_file_is_read_back_and_is_nobody_elses(tmp_path):
 
 @pytest.mark.parametrize("text", ["", 'access_key = "a"', 'access_key = "a"\nsecret_key = "short"',
                                   'access_key = "a b"\nsecret_key = "long enough"'])  # fmt: skip
-def test_a_wrong_credentials_file_is_refused_without_its_secrets(tmp_path, text):
+def test_an_invalid_credentials_file_is_rejected_without_leaking_secrets(tmp_path, text):
     path = tmp_path / "credentials.toml"
     path.write_text(text)
     path.chmod(0o600)
@@ -126,7 +126,7 @@ def test_a_wrong_credentials_file_is_refused_without_its_secrets(tmp_path, text)
     assert "short" not in str(refused.value)
 
 
-def test_a_secret_is_sealed_for_one_user_by_one_key():
+def test_an_encrypted_secret_is_bound_to_its_user_and_key():
     key = make_credentials().seal_key
     sealed = seal(key, "ann", "secret of ann")
     assert b"secret" not in sealed
@@ -136,7 +136,7 @@ def test_a_secret_is_sealed_for_one_user_by_one_key():
             unseal(other_key, user, sealed)
 
 
-def test_each_request_declares_what_it_touches():
+def test_each_handler_declares_its_required_permissions():
     answers = every_answer()
     assert len(answers) > 80
     for code, method in answers.items():
@@ -144,7 +144,7 @@ def test_each_request_declares_what_it_touches():
         assert all(touch.text for touch in method.needs), code.name
 
 
-def test_a_missing_name_is_allowed_by_a_rule_for_all_names_only():
+def test_a_missing_resource_name_requires_a_wildcard_rule():
     def needs(*touches):
         return needs_of(touches, Command(RequestCode.PULL_MESSAGE, 1))
 
@@ -156,12 +156,12 @@ def test_a_missing_name_is_allowed_by_a_rule_for_all_names_only():
         assert decide([make_rule(f"{kind}:*", ["All"])], need, "")
 
 
-def test_a_groups_own_topics_belong_to_the_group():
+def test_a_retry_topic_requires_permission_on_its_group():
     command = Command(RequestCode.SEND_MESSAGE_V2, 1, ext_cache={"b": "%RETRY%g"}, raw_ext=None)
     assert needs_of([published()], command) == [Need(Kind.GROUP, "g", (Action.SUB,))]
 
 
-def test_traces_are_everybodys_and_topics_that_only_sound_like_answers_are_not():
+def test_the_trace_topic_is_open_but_reply_topic_lookalikes_are_not():
     assert needs_to_send("RMQ_SYS_TRACE_TOPIC") == ()
     assert needs_to_send("bills_REPLY_TOPIC") == (Need(Kind.TOPIC, "bills_REPLY_TOPIC", PUB_ONLY),)
 
@@ -183,7 +183,7 @@ def test_traces_are_everybodys_and_topics_that_only_sound_like_answers_are_not()
         (["Group:a* All"], "Topic:a All", False),
     ],
 )
-def test_nobody_gives_more_than_he_has(held, granted, is_covered):
+def test_a_user_can_grant_only_permissions_that_it_has(held, granted, is_covered):
     assert covers([rule_of(text) for text in held], rule_of(granted)) is is_covered
 
 
@@ -192,25 +192,25 @@ def rule_of(text):
     return make_rule(resource, actions, allow=not text.startswith("-"))
 
 
-def test_a_right_from_one_place_is_given_for_that_place_only():
+def test_an_address_limited_permission_is_granted_with_that_limit():
     here = make_rule("Topic:a", ["Pub"], ["10.0.0.1"])
     assert covers([here], here)
     assert not covers([here], make_rule("Topic:a", ["Pub"]))
 
 
-def test_taking_a_ban_away_gives_what_it_forbade():
+def test_removing_a_deny_rule_counts_as_a_grant():
     wide, ban, other = rule_of("Topic:a* Pub"), rule_of("-Topic:ab Pub"), rule_of("Group:g Sub")
     assert gains([wide, ban, other], [wide, other]) == [wide]
     assert gains([wide, other], [wide, other, ban]) == []
 
 
-def test_credentials_have_rules():
+def test_an_access_key_with_spaces_is_rejected():
     with pytest.raises(ConfigError, match="access_key"):
         Credentials(access_key="no spaces", secret_key="long enough")
 
 
-def test_reading_with_a_tool_needs_the_topic_only():
-    """mqadmin and replays of dead letters read under the same groups, whoever uses them."""
+def test_tool_groups_need_permission_only_on_the_topic_to_pull():
+    """mqadmin and dead-letter replay use the same consumer groups for all users."""
     touches = [on_group(SUB), on_topic(SUB)]
     for group in ("TOOLS_CONSUMER", "CID_RMQ_SYS_DLQ_REPLAY"):
         fields = {"consumerGroup": group, "topic": "orders"}
@@ -218,7 +218,7 @@ def test_reading_with_a_tool_needs_the_topic_only():
             assert needs_of(touches, Command(code, 1, ext_cache=fields, raw_ext=None)) == [
                 Need(Kind.TOPIC, "orders", SUB)
             ]
-        # What others of the group would get, or lose, is nobody's.
+        # A pop takes messages from other members, so it needs permission on the group.
         assert Need(Kind.GROUP, group, SUB) in needs_of(
             touches, Command(RequestCode.POP_MESSAGE, 1, ext_cache=fields, raw_ext=None)
         )
@@ -232,7 +232,7 @@ def test_a_denial_of_one_topic_also_denies_a_request_for_all_topics():
 
 
 @pytest.mark.parametrize("place", ["10.0.0.0/8", "10.*"])
-def test_a_denial_by_address_holds_for_an_unknown_source(place):
+def test_a_denial_by_address_applies_to_an_unknown_source(place):
     rules = [make_rule("Topic:*", ["Pub"]), make_rule("Topic:*", ["Pub"], [place], allow=False)]
     assert decide(rules, PUB, "192.168.0.1")
     assert not decide(rules, PUB, "")

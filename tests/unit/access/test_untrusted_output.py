@@ -1,4 +1,4 @@
-"""Untrusted text cannot control a terminal, run in a shell or forge a log line."""
+"""Tests that untrusted text cannot control a terminal, run in a shell or forge a log line."""
 
 import asyncio
 import io
@@ -85,7 +85,7 @@ class FakeAdmin:
 
 
 def run_in_shell(line, directory):
-    """Runs a line with a stub for `dledger`; returns the stub's arguments and input."""
+    """Run a command line with a stub for `dledger`; return the stub's arguments and input."""
     if shutil.which("bash") is None:
         pytest.skip("bash is not installed")
     script = 'dledger() { printf "%s\\0" "$@" > arguments; cat; }\n' + line
@@ -97,7 +97,7 @@ def run_in_shell(line, directory):
 
 
 def parsed(words):
-    """Returns the parameters that the command line parser finds in the words."""
+    """Return the parameters that the CLI parses from the arguments."""
     command = typer.main.get_command(app)
     while hasattr(command, "commands"):
         command, words = command.commands[words[0]], words[1:]
