@@ -99,7 +99,7 @@ async def test_existing_groups_read_an_added_broker_group_from_the_start():
 async def test_create_topic_waits_for_the_queues_of_all_broker_groups(monkeypatch, queues_before):
     """With a partial route, a producer would map a key to a different queue than later."""
     registrar_class = import_module(
-        "dledger.testing.server_loader.broker.group.registration"
+        "dledger.testing.server_loader.broker.cluster.registration"
     ).Registrar
     topics_changed = registrar_class.topics_changed
 
