@@ -29,7 +29,7 @@ from store.state.timer_table import Timer
 
 _RUNS_MAX = 100
 
-# --- duplicated effects ---
+# --- duplicated effects ---------------------------------------------------------------------------
 
 _end_once: Any = TransactionService._under_way
 
@@ -66,7 +66,7 @@ def _end_whatever(
     _end_known(self, places)
 
 
-# --- undone effects ---
+# --- undone effects -------------------------------------------------------------------------------
 
 _add: Any = OffsetCommits.add
 
@@ -124,7 +124,7 @@ def _cancel_early(
     callback(len(timers), None)
 
 
-# --- premature effects ---
+# --- premature effects ----------------------------------------------------------------------------
 
 
 async def _cover_nothing(self: Snapshotter, _index: int) -> SnapshotInfo:

@@ -271,7 +271,7 @@ class Endpoint(asyncio.Transport):
         """Return the protocol."""
         return self.protocol
 
-    # --- called by the network ---
+    # --- called by the network -------------------------------------------------------------
 
     def open_with(self, factory: Callable[[], Any]) -> None:
         """Create the accepting side's protocol in the context of its process."""

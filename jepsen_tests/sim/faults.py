@@ -332,7 +332,7 @@ class Chaos(MachineFaults):
                 self._fault("flood", f"{leader.name} {count}")
                 self._world.flood(leader, count)
 
-    # --- fault schedules ---
+    # --- fault schedules -------------------------------------------------------------------
 
     def _pile_up(self, _host: Host) -> None:
         """Isolate a leader with a long uncommitted tail; the rest proceed and compact."""

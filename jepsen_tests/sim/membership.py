@@ -127,7 +127,7 @@ class Operator:
             if not self._votes(host):
                 await self.rejoin(host, deadline)
 
-    # --- requests to the leader ---
+    # --- requests to the leader ------------------------------------------------------------
 
     def _newest(self) -> Configuration:
         """Return the leader's configuration, or else the newest on a running replica."""

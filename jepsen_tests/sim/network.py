@@ -124,7 +124,7 @@ class Network(Medium):
             listener.machine.ports.pop(listener.port, None)
         process.listeners.clear()
 
-    # --- called by the event loop ---
+    # --- called by the event loop ----------------------------------------------------------
 
     def listen(self, process: Process, factory: Callable[[], Any], port: int) -> Listener:
         """Bind a port on the process's machine."""

@@ -341,7 +341,7 @@ class Pops(Feature):
             self._acknowledged.add(value_of(message.body))
         self._seen.add(value_of(message.body))
 
-    # --- final checks ---
+    # --- final checks ----------------------------------------------------------------------
 
     async def settle(self) -> None:
         """Wait until every message is acknowledged or dead-lettered (P4)."""
