@@ -1,4 +1,4 @@
-"""Locks, transactions, resets: one log gives one state and the same results on any replay."""
+"""Property test: lock, transaction, pop and reset commands replay deterministically."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ steps = st.one_of(
 
 
 class Leader:
-    """Writes the log a leader would: it ends only what is open, each half message once."""
+    """A log writer that, like a leader, ends each open transaction at most once."""
 
     def __init__(self) -> None:
         self.position = 0
@@ -116,7 +116,7 @@ class Leader:
             case ("keep",):
                 return encode_entry(KeepHalves([(n, b"half") for n in range(4)]))
             case ("pop", now_ms, bits, start):
-                # A leader names what it has seen; some of these parts fit by chance.
+                # A part carries the state that the leader saw. Some of these match by chance.
                 parts = [
                     PopPart(
                         "real", 0, cursor, offset, max(0, offset), start + 3, start, bytes([bits])
@@ -167,7 +167,7 @@ class Leader:
     script=st.lists(steps, max_size=30),
     cuts=st.lists(st.tuples(st.integers(1, 6), st.booleans(), st.integers(0, 3)), min_size=1),
 )
-def test_any_split_and_any_kill_gives_the_same_state(
+def test_state_does_not_depend_on_batching_or_crashes(
     script: list[tuple[Any, ...]], cuts: list[tuple[int, bool, int]]
 ) -> None:
     leader = Leader()
@@ -176,7 +176,7 @@ def test_any_split_and_any_kill_gives_the_same_state(
         one = Machine(Path(whole), level=0)
         results = one.machine.apply(log)
         rows = one.store.rows
-        # What the leader thinks is what was applied.
+        # The applied state matches the leader's view.
         for half in range(leader.next.get((HALF, 0), 0)):
             assert (open_half(rows, half) is not None) == (half in leader.open)
             assert (ended_half(rows, half) is None) == (half in leader.open)

@@ -1,4 +1,4 @@
-"""A batch stores what its messages would store one by one, whatever was remembered before."""
+"""Property test: a batch is encoded like its single messages, with any cache state."""
 
 from dataclasses import dataclass
 
@@ -12,7 +12,7 @@ from broker.replicated.uniform_messages import MessageRun
 from dledger.errors import MessageRejectedError
 from dledger.message import encode_batch_element, pack_host
 
-# Pieces that a careless search in a properties string would take for others.
+# Fragments that a naive search of a properties string would misinterpret.
 _PIECES = (
     b"UNIQ_KEY\x01",
     b"MYUNIQ_KEY\x01v\x02",
@@ -52,7 +52,7 @@ def _intake() -> MessageIntake:
 def _encode(
     intake: MessageIntake, header: _Header, body: bytes, *, is_batch: bool
 ) -> list[EncodedMessage] | None:
-    """Returns None for what is refused."""
+    """Return the encoded messages, or None if the request is rejected."""
     try:
         return intake.encode(
             header, body, topic="t", queue_id=2, born_host=bytes(8), is_batch=is_batch
@@ -61,9 +61,10 @@ def _encode(
         return None
 
 
-# The second one's tag is `aUNIQ_KEY…`, though what is left without the key looks like the first's.
+# In the second example, the second tag is `aUNIQ_KEY…`. With the key removed, the properties of
+# both messages look equal.
 def _written(messages: list[EncodedMessage] | MessageRun) -> bytes:
-    """Returns what goes into the log: like messages are kept by column, others one by one."""
+    """Return the log bytes. Uniform batches are encoded by column, others by message."""
     builder = MessagesBuilder()
     builder.add(1, 2, Part(1, messages))
     return bytes(builder.encode(1000, 1_700_000_000_000, lambda *_: 2**40))
@@ -79,7 +80,7 @@ def _written(messages: list[EncodedMessage] | MessageRun) -> bytes:
     ]
 )
 @given(batches=st.lists(_ELEMENTS, min_size=1, max_size=4))
-def test_a_batch_stores_what_its_messages_would_store_one_by_one(
+def test_a_batch_is_stored_like_its_messages_sent_individually(
     batches: list[list[tuple[int, bytes, bytes]]],
 ) -> None:
     shared = _intake()
@@ -91,7 +92,7 @@ def test_a_batch_stores_what_its_messages_would_store_one_by_one(
         ]
         together = _encode(shared, _Header(), body, is_batch=True)
         if None in alone or any(is_delayed(raw) for _, _, raw in elements):
-            assert together is None  # all of it is refused
+            assert together is None  # the whole batch is rejected
         else:
             one_by_one = [message for messages in alone for message in messages or ()]
             assert _written(together) == _written(one_by_one)

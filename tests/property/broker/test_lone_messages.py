@@ -1,4 +1,4 @@
-"""Entries of one message each: taken together, by themselves, or cut anywhere, the state is one."""
+"""Property tests: applying single-message entries in bulk does not change the state."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ alone = st.tuples(
     topic_ids,
     st.integers(0, 2),
     st.sampled_from([0, 6, 6, 6, 32]),  # length of the unique key
-    st.integers(0, 2),  # further keys
+    st.integers(0, 2),  # number of additional keys
     st.sampled_from([None, None, 1, 2, 3, 4]),  # producer
 )
-# What a producer sends that waits for each answer: most of a long log.
+# Entries of a producer that waits for each response. They dominate a long log.
 usual = st.lists(
     st.tuples(
         st.sampled_from([2, 3]),
@@ -90,7 +90,7 @@ def stored(size_bytes: int) -> bytes:
 
 
 class Writer:
-    """A leader that may not have heard yet that a topic is gone."""
+    """A log writer that, like a leader, may still append to a deleted topic."""
 
     def __init__(self, limits: LaneLimits | None = None) -> None:
         self.limits = limits or LaneLimits()
@@ -141,7 +141,7 @@ class Writer:
 
 
 def applied(log: list[LogEntry], sizes: list[int]) -> tuple[object, ...]:
-    """Returns all that can be seen of a state that got the log in pieces of these sizes."""
+    """Apply the log in batches of the given sizes and return the observable state."""
     effects: list[AppliedEffects] = []
     with tempfile.TemporaryDirectory() as directory:
         store = StateStore.open(Path(directory), map_bytes=1 << 20, boot_id=lambda: "b")
@@ -156,20 +156,20 @@ def applied(log: list[LogEntry], sizes: list[int]) -> tuple[object, ...]:
             tables.digest,
             tables.checkpoints,
             dict(tables.bounds),
-            list(tables.lanes.items()),  # in the order in which they would be dropped
+            list(tables.lanes.items()),  # in eviction order
             results,
         )
         store.close(clean=False)
     queues: dict[tuple[int, int], int] = {}
     for effect in effects:
         queues |= effect.queues
-    # Nobody is told of queues that go within one call.
+    # Queues that are deleted within the same call are not reported, so omit topic b.
     return *seen, {
         queue: stop for queue, stop in queues.items() if queue[0] != TOPICS.index("b") + 1
     }
 
 
-def test_most_are_taken_together() -> None:
+def test_consecutive_single_message_entries_are_applied_in_bulk() -> None:
     alone = [[(2, number % 3, 32, 0, None)] for number in range(50)]
     log = Writer().log([*alone, "no-op", *alone])
     taken: list[int] = []
@@ -181,18 +181,18 @@ def test_most_are_taken_together() -> None:
     with mock.patch.object(state_machine, "apply_lone_messages", noted):
         applied(log, [200])
     assert sum(taken) == 100
-    assert max(taken) == 7  # up to a checkpoint
+    assert max(taken) == 7  # a bulk apply stops at each checkpoint
 
 
 @pytest.mark.parametrize("length", range(1, 255, 9))
-def test_what_follows_them_may_be_shorter_than_they_are(length: int) -> None:
+def test_an_entry_of_any_length_may_follow_a_bulk_apply(length: int) -> None:
     alone = [[(2, 0, 32, 0, producer)] for producer in (1, None, 1)]
     log = Writer().log([*alone, length, *alone, length])
-    assert applied(log, [len(log)])[-2][-1] == 1  # an offset stored
+    assert applied(log, [len(log)])[-2][-1] == 1  # one offset was stored
 
 
 @pytest.mark.parametrize("producer", [None, 1])
-def test_keys_of_other_lengths_may_follow(producer: int | None) -> None:
+def test_bulk_apply_handles_keys_of_different_lengths(producer: int | None) -> None:
     log = Writer().log([[(2, 0, length, 0, producer)] for length in (32, 32, 6, 6, 32, 6)])
     together = applied(log, [len(log)])
     with mock.patch.object(state_machine, "apply_lone_messages", return_value=0):
@@ -210,7 +210,7 @@ def test_keys_of_other_lengths_may_follow(producer: int | None) -> None:
         batches_max=st.integers(1, 3),
     ),
 )
-def test_it_makes_no_difference_how_they_are_taken(
+def test_state_does_not_depend_on_bulk_apply_or_batching(
     script: list[object], sizes: list[int], limits: LaneLimits
 ) -> None:
     log = Writer(limits).log(script)

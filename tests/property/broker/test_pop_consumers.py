@@ -1,4 +1,4 @@
-"""Consumers that pop, acknowledge, prolong, fail and are late: what each may count on."""
+"""Property test of pop guarantees for consumers that ack, renew, fail or are late."""
 
 import tempfile
 from pathlib import Path
@@ -24,14 +24,14 @@ steps = st.one_of(
 
 
 class Consumers:
-    """Everybody's view: who holds which message until when, and what is done."""
+    """Model of all consumers: the current leases and the acked messages."""
 
     def __init__(self, queue: PopQueue, codes, order: bool) -> None:
         self.queue = queue
         self.codes = codes
         self.order = order
         self.now_ms = 1000
-        self.held = {}  # offset -> handle, until
+        self.held = {}  # offset -> (handle, lease expiry)
         self.handles = []
         self.done = set()
         self.deliveries = {}
@@ -95,7 +95,7 @@ class Consumers:
 
 @settings(max_examples=120, deadline=None, derandomize=True)
 @given(st.lists(steps, max_size=40), st.sampled_from(TAGS), st.booleans())
-def test_one_holder_at_a_time_and_nothing_is_lost(script, codes, order):
+def test_leases_are_exclusive_and_no_message_is_lost(script, codes, order):
     with tempfile.TemporaryDirectory() as directory:
         queue = PopQueue(Path(directory), COUNT)
         consumers = Consumers(queue, codes, order)
@@ -113,7 +113,7 @@ def test_one_holder_at_a_time_and_nothing_is_lost(script, codes, order):
                     queue.bounds = (0, queue.bounds[1] + count)
                 case ("crash",):
                     queue.machine.reopen()
-        # Everybody comes to an end.
+        # Consume and ack all remaining messages.
         wanted = {n for n in range(queue.bounds[1]) if consumers.wants(n)}
         for _ in range(4 * queue.bounds[1]):
             consumers.now_ms += 100

@@ -1,4 +1,4 @@
-"""Push consumers whose messages the broker keeps, through changes of leader."""
+"""Property tests for broker-side lease renewal for push consumers across failovers."""
 
 import asyncio
 import tempfile
@@ -19,12 +19,13 @@ from tests.support.virtual_loop import LoopClock, run_virtual
 
 HEARTBEAT_S = 10
 FIRST_MS = 60_000
-# By when everything of a consumer that died is somebody else's: silence, a late leader, a look.
+# Upper bound until a dead consumer's leases end: the silence timeout, a new leader's grace period
+# and one periodic check.
 GONE_BY_S = (SILENCE_MAX_MS + GRACE_MS) / 1000 + 15
 
 
 class Consumer:
-    """A push consumer: connected to whoever leads, and silent once it is dead."""
+    """A push consumer that sends heartbeats to the current leader until it dies."""
 
     def __init__(self, group, name):
         self.group = group
@@ -81,7 +82,7 @@ class Consumer:
 
 
 class Group:
-    """Consumers of one group, and what each may count on."""
+    """Model of a consumer group: its members and the acked messages."""
 
     def __init__(self, directory):
         clock = LoopClock(asyncio.get_running_loop())
@@ -115,7 +116,7 @@ class Group:
             self.sent += 1
 
     def is_kept_for(self, consumer, number):
-        """Whether the state says that a consumer keeps a message that it has."""
+        """Return whether the replicated state leases the message to the consumer."""
         handle = consumer.held.get(number)
         if handle is None:
             return False
@@ -128,7 +129,7 @@ class Group:
         return bool(is_out and is_out & 1 and run.holder == holder_of(consumer.name))
 
     def kept(self):
-        """Returns who keeps what now."""
+        """Return the name of the current lease holder by message number."""
         return {
             number: consumer.name
             for consumer in self.consumers
@@ -169,7 +170,7 @@ async def play(directory, script):
                 await asyncio.sleep(seconds)
             case ("another leader", kept, fresh):
                 group.change_leader(kept, fresh)
-    # All die: somebody new gets everything that is not done, soon.
+    # After all consumers die, a new consumer soon receives every unacked message.
     for consumer in group.consumers:
         consumer.die()
     await asyncio.sleep(GONE_BY_S + FIRST_MS / 1000)
@@ -188,13 +189,13 @@ async def play(directory, script):
 
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(st.lists(steps, max_size=30))
-def test_a_living_consumer_keeps_what_it_has_and_a_dead_one_does_not(script):
+def test_a_live_consumer_keeps_its_leases_and_a_dead_one_loses_them(script):
     with tempfile.TemporaryDirectory() as directory:
         run_virtual(play(Path(directory), script))
 
 
 async def slow_listener(directory):
-    """Ten minutes of work on one message, a new leader on another replica every 25 s."""
+    """Process one message for ten minutes while the leader changes every 25 s."""
     group = Group(directory)
     await ScriptedClient(group.broker).create_topic("t", queues=2)
     group.join("slow")
@@ -225,5 +226,5 @@ async def slow_listener(directory):
     await group.broker.close()
 
 
-def test_a_slow_listener_keeps_its_message_through_many_leaders(tmp_path):
+def test_a_slow_listener_keeps_its_lease_across_many_failovers(tmp_path):
     run_virtual(slow_listener(tmp_path))

@@ -1,4 +1,4 @@
-"""Popping, acknowledging, expiry, change of time and resets against a model of single messages."""
+"""Property test of pop, ack, lease and reset commands against a per-message model."""
 
 import tempfile
 from pathlib import Path
@@ -63,7 +63,7 @@ steps = st.one_of(
     st.tuples(st.just("crash")),
 )
 
-# After popping began anew, handles must differ from those of before.
+# After a commit restarts popping, new handles must differ from earlier handles.
 ANEW_IN_THE_SAME_MS = [
     ("commit", 2),
     ("pop", 4, 30),
@@ -75,18 +75,18 @@ ANEW_IN_THE_SAME_MS = [
 
 
 class Model:
-    """One group in one queue: what is out, message by message."""
+    """Model of the unacked messages of one consumer group in one queue."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self.now_ms = 1000
         self.cursor = -1
-        self.out: dict[int, tuple[RunKey, int, int]] = {}  # offset -> handle, until, deliveries
+        self.out: dict[int, tuple[RunKey, int, int]] = {}  # offset -> (handle, expiry, deliveries)
         self.handles: list[tuple[int, RunKey]] = []
         self.queue = queue_key("g", 1, 0)
         self.attempt = ""
         self.holder_of: dict[RunKey, bytes] = {}
-        self.holds: dict[bytes, int] = {}  # until when
+        self.holds: dict[bytes, int] = {}  # holder -> lease expiry
 
     @property
     def rows(self):
@@ -285,7 +285,7 @@ class Model:
 @example(
     [("commit", 2), ("pop", 4, 30), ("pop", 2, 0), ("commit", 5), ("pop", 1, 29), ("pop", 2, 0)]
 )
-def test_what_is_out_is_what_the_model_says(script):
+def test_unacked_messages_match_the_model(script):
     with tempfile.TemporaryDirectory() as directory:
         machine = Machine(Path(directory))
         machine.apply(encode_put_topic(TopicConfig(name="t")))

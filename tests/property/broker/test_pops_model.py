@@ -1,4 +1,4 @@
-"""Consumers that pop through changes of leader: what each may count on, message by message."""
+"""Property test of per-message pop guarantees across failovers and clock jumps."""
 
 import asyncio
 import json
@@ -28,7 +28,7 @@ steps = st.one_of(
 
 
 class Consumers:
-    """Each message is a number; what somebody holds is his until its time is over."""
+    """Model of consumers with exclusive leases on messages identified by number."""
 
     def __init__(self, broker, order, retries):
         self.broker = broker
@@ -38,7 +38,7 @@ class Consumers:
         self.tasks = []
         self.sent = 0
         self.held = []  # (number, handle)
-        self.until = {}  # number -> when the newest holder's time is over, as far as is known
+        self.until = {}  # number -> earliest possible expiry of the newest lease
         self.done = set()
 
     def start(self, coroutine):
@@ -70,7 +70,8 @@ class Consumers:
             self.done.add(number)
 
     async def keep(self, number, handle, invisible_ms):
-        # Shorter from when it is asked for; longer from when that is answered.
+        # A lease may shrink as soon as the request is sent, but is extended for certain only after
+        # the response.
         before, begun_ms = self.until.get(number, 0), self.now_ms()
         self.until[number] = min(before, begun_ms + invisible_ms - 1)
         new = await self.popper.change(handle, invisible_ms)
@@ -112,7 +113,7 @@ async def play(directory, script, order, retries):
                 broker.change_leader(kept=kept, fresh=fresh)
         await asyncio.sleep(0)
     await asyncio.gather(*consumers.tasks)
-    # Now everybody does as he should.
+    # Consume and ack all remaining messages without faults.
     for _ in range(40):
         first = len(consumers.held)
         await consumers.pop(32, 200)
@@ -127,11 +128,11 @@ async def play(directory, script, order, retries):
     await broker.close()
 
 
-# What comes next finds it on its way to the dead letters.
+# The next step runs while the message is due to be dead-lettered.
 OVER = [("send", 1), ("wait", 30), ("pop", 1, 0), ("wait", 70)]
 
 
-# The clock that gave it out was ahead, and is set right.
+# The message is popped while the clock is ahead. The clock then jumps again.
 AHEAD = [("send", 1), ("wait", 30), ("clock", 10**8), ("pop", 1, 0), ("wait", 7)]
 
 
@@ -142,6 +143,6 @@ AHEAD = [("send", 1), ("wait", 30), ("clock", 10**8), ("pop", 1, 0), ("wait", 7)
 @example(script=[*OVER, ("keep", 0, 150), ("pop", 1, 0)], order=False, retries=0)
 @example(script=[*OVER, ("pop", 1, 0), ("ack", 0)], order=False, retries=0)
 @example(script=[*OVER, ("pop", 1, 0), ("pop", 1, 0)], order=False, retries=0)
-def test_one_holder_at_a_time_and_one_end(script, order, retries):
+def test_leases_are_exclusive_and_a_message_is_acked_or_dead_lettered(script, order, retries):
     with tempfile.TemporaryDirectory() as directory:
         run_virtual(play(Path(directory), script, order, retries))

@@ -1,4 +1,4 @@
-"""A recall whose leader dies: whoever asks again hears what became of it."""
+"""Tests for retrying RECALL_MESSAGE, including across a failover."""
 
 import asyncio
 import tempfile
@@ -14,9 +14,9 @@ DUE_MS = 400
 
 
 async def waiting(broker, client):
-    """A message that waits; returns the fields of the request that recalls it."""
+    """Send a delayed message and return the request fields that recall it."""
     await client.create_topic("t", queues=1)
-    await asyncio.sleep(1)  # system topics
+    await asyncio.sleep(1)  # wait for the system topics
     properties = {"TIMER_DELAY_MS": str(DUE_MS), "UNIQ_KEY": "U"}
     answer = await client.send("t", b"x", properties=properties)
     assert answer.code == 0, answer.remark
@@ -40,7 +40,7 @@ def play(script):
 
 
 @pytest.mark.parametrize("later_ms", [0, DUE_MS], ids=["before its time", "after its time"])
-def test_the_next_leader_knows_what_the_last_one_has_recalled(later_ms):
+def test_the_next_leader_confirms_a_recall_by_the_previous_leader(later_ms):
     async def script(broker, client, fields):
         recalling = asyncio.create_task(client.call(RequestCode.RECALL_MESSAGE, fields))
         await asyncio.sleep(0.005)
@@ -54,7 +54,7 @@ def test_the_next_leader_knows_what_the_last_one_has_recalled(later_ms):
     assert not play(script)
 
 
-def test_a_recall_that_was_lost_with_its_leader_can_be_made_again():
+def test_a_recall_lost_in_a_failover_can_be_retried():
     async def script(broker, client, fields):
         recalling = asyncio.create_task(client.call(RequestCode.RECALL_MESSAGE, fields))
         await asyncio.sleep(0.005)
@@ -65,7 +65,7 @@ def test_a_recall_that_was_lost_with_its_leader_can_be_made_again():
     assert not play(script)
 
 
-def test_who_asks_again_while_the_recall_is_under_way_gets_its_outcome():
+def test_a_duplicate_of_a_recall_in_flight_gets_the_same_outcome():
     async def script(_broker, client, fields):
         both = (client.call(RequestCode.RECALL_MESSAGE, fields) for _ in range(2))
         assert [answer.code for answer in await asyncio.gather(*both)] == [0, 0]
@@ -73,10 +73,10 @@ def test_who_asks_again_while_the_recall_is_under_way_gets_its_outcome():
     assert not play(script)
 
 
-def test_what_was_delivered_cannot_be_recalled_by_anybody():
+def test_a_delivered_message_cannot_be_recalled():
     async def script(broker, client, fields):
         await asyncio.sleep(2 * DUE_MS / 1000)
-        broker.clock.wall_ms = lambda: 0  # of a leader whose clock is far behind
+        broker.clock.wall_ms = lambda: 0  # a leader whose clock is far behind
         for language in ("JAVA", LANGUAGE):
             ext = {**fields, "dlLanguage": language}
             answer = await client.call(RequestCode.RECALL_MESSAGE, ext)

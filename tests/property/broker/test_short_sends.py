@@ -1,4 +1,4 @@
-"""The short way of ordinary sends stores and answers the same bytes as the general one."""
+"""Property tests: the remoting fast path stores and responds like the general path."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _LONG_NAMES = (
     "flag properties reconsumeTimes unitMode maxReconsumeTimes batch"
 )
 _LONG = dict(zip("abcdefghijklm", _LONG_NAMES.split(), strict=True))
-# What may be unusual about a request, as (how often, field of the header, values).
+# Unusual request values, as (relative frequency, header field, values).
 _UNUSUAL = (
     (0.3, "b", [topic.name for topic in TOPICS] + ["unknown", "SCHEDULE_TOPIC_XXXX"]),
     (0.15, "e", [2, 3, 4, -1, "1", "x"]),
@@ -64,7 +64,7 @@ _UNUSUAL = (
 
 
 def _request(random: Random) -> bytes:
-    """One frame: an ordinary send, with a few things about it that are not."""
+    """Return the frame of an ordinary send with a few random irregularities."""
 
     def sometimes(probability: float) -> bool:
         return random.random() < probability
@@ -121,14 +121,14 @@ def _request(random: Random) -> bytes:
     header = json.dumps(command, separators=separators, ensure_ascii=sometimes(0.5))
     data = header.encode("utf-8", "surrogatepass")
     if sometimes(0.02):
-        data = data[:-1] + b',"code":12}'  # the last one counts
+        data = data[:-1] + b',"code":12}'  # the last duplicate key wins
     if sometimes(0.002):
-        data = data[: random.randrange(len(data))]  # torn JSON ends the connection
+        data = data[: random.randrange(len(data))]  # truncated JSON closes the connection
     return encode_frame(data, body)
 
 
 async def _compare(seed: int, intakes: Sequence[MessageIntake]) -> tuple[int, int]:
-    """Returns how many requests there were, and how many of them took the short way."""
+    """Compare both paths and return the counts of all and of fast-path requests."""
     random = Random(seed)
     inflight_max = random.choice([2, 4096])
     sides = [
@@ -153,7 +153,7 @@ async def _compare(seed: int, intakes: Sequence[MessageIntake]) -> tuple[int, in
     return count, short.taken
 
 
-async def test_both_ways_store_and_answer_the_same() -> None:
+async def test_both_paths_produce_the_same_entries_and_responses() -> None:
     count = taken = 0
     intakes = [make_intake(), make_intake()]
     for seed in range(SEEDS):
@@ -162,8 +162,8 @@ async def test_both_ways_store_and_answer_the_same() -> None:
     assert 0.2 < taken / count < 0.8, (taken, count)
 
 
-async def test_ordinary_sends_take_the_short_way() -> None:
-    """Else the comparison above would show nothing."""
+async def test_ordinary_sends_take_the_fast_path() -> None:
+    """Otherwise the comparison of both paths would be vacuous."""
 
     side = Side(make_intake(), short=True, inflight_max=4096)
     header = {
@@ -187,8 +187,8 @@ async def test_ordinary_sends_take_the_short_way() -> None:
     assert len(answers) == 2 and len(entries) == 1
 
 
-async def test_what_stands_inside_a_tag_is_no_key() -> None:
-    """Without its key, the second one looks like the first."""
+async def test_a_key_name_inside_a_tag_is_not_parsed_as_a_key() -> None:
+    """With the key removed, the properties of both messages look equal."""
 
     side = Side(make_intake(), short=True, inflight_max=4096)
     for properties, taken in (
@@ -202,8 +202,8 @@ async def test_what_stands_inside_a_tag_is_no_key() -> None:
         assert side.taken == taken
 
 
-async def test_a_producers_number_is_seen_however_its_name_is_written() -> None:
-    """JSON may escape any letter; whoever numbers their sends goes the general way."""
+async def test_a_producer_id_is_detected_even_if_its_name_is_escaped() -> None:
+    """JSON may escape any letter. A send with a producer id takes the general path."""
 
     side = Side(make_intake(), short=True, inflight_max=4096)
     for name, taken in (("x", 1), ("dlProducerId", 1), ("\\u0064lProducerId", 1)):

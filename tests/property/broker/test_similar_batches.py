@@ -1,4 +1,4 @@
-"""What is taken by column is stored byte for byte as message by message; the rest is left alone."""
+"""Property tests: encoding a uniform batch by column equals encoding each message."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ BODIES = st.one_of(
 
 
 def batch(bodies: list[bytes], others: tuple[bytes, bytes], key: bytes, flag: int) -> bytes:
-    """Returns the body of a request."""
+    """Return the body of a batch send request."""
     before, after = others
     return b"".join(
         encode_batch_element(
@@ -49,7 +49,7 @@ def batch(bodies: list[bytes], others: tuple[bytes, bytes], key: bytes, flag: in
 
 
 def command(*parts: Part) -> tuple[bytes, list[list[int]]]:
-    """Returns the command of messages to one queue, and where they went."""
+    """Return a MESSAGES command for one queue and each part's physical offsets."""
     builder = MessagesBuilder()
     for part in parts:
         builder.add(1, 7, part)
@@ -73,12 +73,12 @@ def header(flags: int = 0) -> SimpleNamespace:
 
 @given(BODIES, OTHERS, KEYS, st.integers(-5, 5), st.sampled_from(HOSTS))
 @example([b"x", b"yy"], (b"", b""), b"%032X", 0, HOSTS[1])
-def test_by_column_or_one_by_one_is_the_same(bodies, others, key, flag, host):
+def test_encoding_by_column_equals_encoding_by_message(bodies, others, key, flag, host):
     taken = intake()
     place = {"topic": "t" * 3, "queue_id": 7, "born_host": host}
     template, born_ms = taken.template("ttt", 0, 0, len(host)), 1_600_000_000_000
     body = batch(bodies, others, key, flag)
-    for _ in range(2):  # what needs no attention is known the second time
+    for _ in range(2):  # the second pass uses the cached properties
         one_by_one: list[EncodedMessage] | None
         try:
             one_by_one = taken._encode_batch(template, template.born(born_ms, host), 7, body)
@@ -89,7 +89,7 @@ def test_by_column_or_one_by_one_is_the_same(bodies, others, key, flag, host):
             assert run is None
         elif run is not None:
             identity = SendIdentity(5, 6)
-            # Beside others, so that places and the order of index records are compared too.
+            # Add other messages, so that offsets and the order of index records are compared too.
             alone = taken.encode(header(), b"1", is_batch=False, **place).messages
             plain = Part(1, alone), Part(1, one_by_one, identity), Part(1, alone)
             quick = Part(1, alone), Part(1, run, identity), Part(1, alone)
@@ -97,8 +97,8 @@ def test_by_column_or_one_by_one_is_the_same(bodies, others, key, flag, host):
             assert quick[1].first_bytes == plain[1].first_bytes
 
 
-def test_ordinary_batches_are_taken_by_column():
-    """Equal lengths or not; else the property above would hold for nothing."""
+def test_ordinary_batches_are_encoded_by_column():
+    """Otherwise the equivalence test would be vacuous. Body lengths may differ."""
     place = {"topic": "t", "queue_id": 7, "born_host": HOSTS[0], "is_batch": True}
     for bodies in ([b"x" * 10] * 20, [b"y" * n for n in range(20)]):
         taken = intake()
@@ -114,8 +114,8 @@ def test_ordinary_batches_are_taken_by_column():
     st.lists(st.tuples(st.floats(0, 0.999), st.integers(0, 255)), max_size=2),
     st.integers(0, 3),
 )
-def test_a_batch_that_is_read_by_column_is_what_its_elements_say(bodies, others, key, damage, cut):
-    """Damaged ones too: whatever is wrong with a batch, only `iter_batch` speaks of it."""
+def test_decoding_by_column_equals_decoding_by_element(bodies, others, key, damage, cut):
+    """Damaged batches are included: only `iter_batch` may raise an error for them."""
     body = bytearray(batch(bodies, others, key, 0))
     for at, value in damage:
         body[int(at * len(body))] = value

@@ -1,7 +1,8 @@
-"""The compiled filter against a small evaluator that walks its own tree, by another method.
+"""Property tests of the compiled SQL92 filter against a reference evaluator.
 
-The evaluator computes with sets: the values that an expression may still take when every missing
-or unreadable property may be anything. {True} is true, both is unknown.
+The reference evaluator walks its own tree and computes the set of values that an expression can
+take if each missing or unparsable property may have any value. {True} means true and {True, False}
+means unknown.
 """
 
 from __future__ import annotations
@@ -133,7 +134,9 @@ def outcomes(tree: tuple[Any, ...], properties: dict[str, str]) -> frozenset[boo
 
 @settings(max_examples=400, deadline=None)
 @given(trees, st.dictionaries(names, words, max_size=3))
-def test_same_as_the_small_evaluator(tree: tuple[Any, ...], properties: dict[str, str]) -> None:
+def test_the_compiled_filter_matches_the_reference_evaluator(
+    tree: tuple[Any, ...], properties: dict[str, str]
+) -> None:
     expected = outcomes(tree, properties) == {True}
     assert compile_sql(text(tree)).matches(properties) is expected, text(tree)
 
@@ -172,7 +175,7 @@ def test_same_as_the_small_evaluator(tree: tuple[Any, ...], properties: dict[str
         ).map(" ".join),
     )
 )
-def test_any_text_is_compiled_or_refused(expression: str) -> None:
+def test_any_text_is_compiled_or_rejected(expression: str) -> None:
     try:
         compile_sql(expression).matches({"a": "x"})
     except SubscriptionParseError:

@@ -1,4 +1,4 @@
-"""A log gives one state, however it is cut into batches and wherever the process is killed."""
+"""Property test: a log produces the same state under any batching and any crashes."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ steps = st.one_of(
         st.lists(st.tuples(groups, names, st.integers(0, 2), st.integers(0, 99)), min_size=1),
     ),
     st.tuples(st.just("park"), st.lists(st.integers(0, 50), min_size=1, max_size=4)),
-    # Timers by their number: some are there, some are gone, some are named again.
+    # Timers are chosen by number and may be pending, removed or chosen repeatedly.
     st.tuples(st.just("deliver"), names, st.sets(st.integers(0, 9), min_size=1, max_size=3)),
     st.tuples(st.just("cancel"), st.sets(st.integers(0, 9), min_size=1, max_size=3)),
     st.tuples(st.just("no-op")),
@@ -86,7 +86,7 @@ def parked_message(unique_key: int) -> bytes:
 
 
 class Writer:
-    """A leader that proposes before what it proposed is applied, so topic ids may be stale."""
+    """A log writer that proposes ahead of the apply, so its topic ids may be stale."""
 
     def __init__(self) -> None:
         self.ids: dict[str, int] = {}
@@ -112,7 +112,7 @@ class Writer:
                 config = TopicConfig(name=name, write_queue_count=count)
                 return encode_put_topic(config, only_create=only_create)
             case ("delete", str(name)):
-                # Some time passes before the senders notice: the id stays in use until then.
+                # Senders notice a deletion late and use the old topic id until then.
                 if self.number % 2:
                     self.ids.pop(name, None)
                 else:
@@ -158,7 +158,8 @@ class Writer:
         builder = MessagesBuilder()
         builder.add(topic_id, 0, Part(topic_id, [EncodedMessage(bytes(99))]))
         prefix = deliver_prefix(timer_keys)
-        # One that does nothing takes no queue offset for good: a leader never proposes two.
+        # A delivery without effect must not consume a queue offset. A real leader never proposes a
+        # timer twice.
         before = dict(self.next_offsets)
         body = prefix + bytes(builder.encode(self.offset + len(prefix), 5_000, self.take))
         if not self.pending.issuperset(timer_keys):
@@ -208,7 +209,7 @@ def opened(path: str) -> StateStore:
     script=st.lists(steps, max_size=25),
     cuts=st.lists(st.tuples(st.integers(1, 6), st.booleans(), st.integers(0, 3)), min_size=1),
 )
-def test_any_split_and_any_kill_gives_the_same_state(
+def test_state_does_not_depend_on_batching_or_crashes(
     script: list[tuple[object, ...]], cuts: list[tuple[int, bool, int]]
 ) -> None:
     log = Writer().log(script)
@@ -224,7 +225,7 @@ def test_any_split_and_any_kill_gives_the_same_state(
         replayed: list[object] = []
         while at < len(log):
             size, killed, repeated = cuts[at % len(cuts)]
-            start = max(0, at - repeated)  # entries applied already come again
+            start = max(0, at - repeated)  # replay some entries that are already applied
             got = BrokerStateMachine(store).apply(log[start : at + size])
             replayed += got[at - start :]
             at = min(at + size, len(log))

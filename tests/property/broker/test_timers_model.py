@@ -1,4 +1,4 @@
-"""Delayed messages through changes of leader and jumps of its clock, against a plain model."""
+"""Property test of delayed messages across failovers and clock jumps."""
 
 import asyncio
 import tempfile
@@ -25,15 +25,15 @@ steps = st.one_of(
 
 
 class Senders:
-    """What was sent, for when, and what became of it."""
+    """Model of the sent messages, their due times and their recalls."""
 
     def __init__(self, broker):
         self.broker = broker
         self.client = ScriptedClient(broker)
         self.tasks = []
-        self.due_ms = []  # by number
-        self.handles = {}  # of those that were certainly stored
-        self.recalled = {}  # number -> whether that was answered with success
+        self.due_ms = []  # indexed by message number
+        self.handles = {}  # number -> recall handle, for acknowledged sends
+        self.recalled = {}  # number -> whether a recall succeeded
 
     def start(self, coroutine):
         self.tasks.append(asyncio.create_task(coroutine))
@@ -51,7 +51,7 @@ class Senders:
             self.recalled.setdefault(number, False)
             fields = {"topic": "t", "producerGroup": "p", "recallHandle": self.handles[number]}
             fields["dlLanguage"] = LANGUAGE
-            while True:  # until somebody knows, as clients do
+            while True:  # retry until the outcome is known, as clients do
                 answer = await self.client.call(RequestCode.RECALL_MESSAGE, fields)
                 if answer.code in (0, ResponseCode.QUERY_NOT_FOUND):
                     break
@@ -88,14 +88,15 @@ async def play(directory, script):
                 await asyncio.sleep(ms / 1000)
             case ("clock", ms):
                 if ms < 0:
-                    # What is due may be on its way, and is stamped when the clock has gone back.
+                    # A due message may be in flight and get its timestamp after the clock has gone
+                    # back.
                     now_ms = clock.wall_ms()
                     senders.due_ms = [due if due >= now_ms else 0 for due in senders.due_ms]
                 clock.ahead_ms += ms
             case ("full disk", is_full):
                 gate.observe_disk(0 if is_full else 1 << 40)
                 if is_full:
-                    await asyncio.sleep(0.05)  # what was accepted before is written
+                    await asyncio.sleep(0.05)  # let accepted writes finish
                     before = broker.log.offset_end
                     await asyncio.sleep(0.2)
                     assert broker.log.offset_end == before, "timers fill the disk"
@@ -109,7 +110,7 @@ async def play(directory, script):
     await asyncio.sleep(10)
     await asyncio.gather(*senders.tasks, return_exceptions=True)
     assert broker.store.timers.count() == 0
-    # One may have been on its way to a queue when that went; such queues come back.
+    # A delivery may have been in flight when its queue was removed, so restore all queues.
     await senders.client.create_topic("t", queues=4)
     arrived = await senders.arrived()
     counts = Counter(int(message.body) for message in arrived)
@@ -125,6 +126,6 @@ async def play(directory, script):
 
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(st.lists(steps, max_size=30))
-def test_each_comes_once_and_not_early_or_is_recalled(script):
+def test_each_message_is_recalled_or_delivered_once_and_not_early(script):
     with tempfile.TemporaryDirectory() as directory:
         run_virtual(play(Path(directory), script))

@@ -1,4 +1,4 @@
-"""Transactions through changes of leader, against what their producer decided."""
+"""Property tests: transactions end as their producer decided, across failovers."""
 
 import asyncio
 import tempfile
@@ -28,15 +28,15 @@ steps = st.one_of(
 
 
 class Producer:
-    """Decides each transaction once, says so more or less often, and remembers what it was told."""
+    """A producer that decides each transaction once and may send the decision repeatedly."""
 
     def __init__(self, broker):
         self.broker = broker
         self.client = ScriptedClient(broker)
         self.client.send_oneway = self.asked
         self.tasks = []
-        self.halves = []  # of each: what names it, and how it ends
-        self.ended = {}  # number -> how, once that was answered with success
+        self.halves = []  # (END_TRANSACTION fields, decision) by number
+        self.ended = {}  # number -> decision, once acknowledged
         self.is_silent = False
 
     def start(self, coroutine):
@@ -131,17 +131,17 @@ async def play(directory, script):
     await broker.close()
 
 
-# The first is being given up while the producer, silent until then, ends them all.
+# The broker is abandoning the first transaction when the silent producer ends all four.
 LATE = [("silence", True), ("open", COMMIT, 4), ("wait", 250), ("end", 0, 4)]
 
-# It is due to be asked about while its end is on its way.
+# A transaction check becomes due while END_TRANSACTION is in flight.
 JUST_ENDED = [("open", COMMIT, 1), ("wait", 70), ("end", 0, 1)]
 
-# A clock that was far behind when they were opened is set right.
+# The clock is far behind when the transactions open, and is then corrected.
 SET_RIGHT = [("clock", -(10**9)), ("open", COMMIT, 2), ("wait", 30), ("clock", 10**9)]
 
 
-def test_a_leader_that_is_cut_off_asks_nobody():
+def test_a_partitioned_leader_sends_no_transaction_checks():
     async def script(directory):
         clock = JumpingClock(asyncio.get_running_loop())
         broker = ScriptedBroker(directory, clock, transactions=EAGER)
@@ -168,6 +168,6 @@ def test_a_leader_that_is_cut_off_asks_nobody():
 @example(script=LATE)
 @example(script=JUST_ENDED)
 @example(script=SET_RIGHT)
-def test_a_transaction_ends_once_and_as_its_producer_said(script):
+def test_a_transaction_ends_once_and_as_its_producer_decided(script):
     with tempfile.TemporaryDirectory() as directory:
         run_virtual(play(Path(directory), script))

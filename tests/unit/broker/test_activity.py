@@ -1,4 +1,4 @@
-"""What a broker remembers of who took what."""
+"""Tests for the broker's record of consumer activity: pops and offset commits."""
 
 from broker.replicated.pop_table import RunKey
 from broker.runtime.consumer_activity import Activity, QueueOf
@@ -6,23 +6,23 @@ from broker.runtime.consumer_activity import Activity, QueueOf
 QUEUE = QueueOf("g", "t", 0)
 
 
-def test_who_popped_a_run_is_known():
+def test_the_client_that_popped_a_run_is_recorded():
     activity = Activity()
     activity.popped(QUEUE, RunKey(5, 100), "client")
     assert activity.holder(QUEUE, RunKey(5, 100)) == "client"
     assert activity.holder(QUEUE, RunKey(5, 101)) == ""
 
 
-def test_only_another_offset_is_a_movement():
+def test_only_a_changed_offset_counts_as_progress():
     activity = Activity()
-    activity.committed(QUEUE, 3, 1000)  # where it was before is not known
+    activity.committed(QUEUE, 3, 1000)  # the previous offset is unknown
     assert activity.moved_ms(QUEUE) == 0
     activity.committed(QUEUE, 4, 2000)
     activity.committed(QUEUE, 4, 3000)
     assert activity.moved_ms(QUEUE) == 2000
 
 
-def test_the_oldest_goes_first():
+def test_the_oldest_record_is_evicted_first():
     activity = Activity(taken_max=2, moves_max=2)
     for start in range(3):
         activity.popped(QUEUE, RunKey(start, 1), f"client-{start}")

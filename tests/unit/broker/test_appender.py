@@ -1,4 +1,4 @@
-"""The appender against a scripted Raft: offsets without holes, every request answered once."""
+"""Tests for the appender: gapless queue offsets and one response per request."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ HEADER_BYTES = 40
 
 
 class FakeRaft:
-    """Takes proposals into a log and decides them when told to."""
+    """Fake Raft node that logs proposals and completes them on demand."""
 
     def __init__(self) -> None:
         self.is_serving = False
@@ -83,7 +83,7 @@ class FakeRaft:
 
 
 class FakeStore:
-    """Bounds of queues and sends as applied."""
+    """Fake state store with the applied queue bounds and producer sequences."""
 
     def __init__(self) -> None:
         self.applied: dict[tuple[int, int], int] = {}
@@ -110,7 +110,7 @@ class FakeStore:
 
 
 class Bench:
-    """An appender with its surroundings, and the answers of its requests by name."""
+    """An appender with its fakes, and its responses by request name."""
 
     def __init__(self, **limits: Any) -> None:
         self.raft = FakeRaft()
@@ -146,7 +146,7 @@ class Bench:
 
 
 async def turn() -> None:
-    """Lets everything scheduled so far run."""
+    """Run the event loop until all callbacks scheduled so far have run."""
     await asyncio.sleep(0)
     await asyncio.sleep(0)
 
@@ -160,7 +160,7 @@ def scripted(script: Callable[[Bench], Any], **limits: Any) -> Bench:
     return asyncio.run(main())
 
 
-def test_requests_of_one_turn_become_one_entry() -> None:
+def test_requests_of_one_loop_iteration_share_an_entry() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.append("a", 2)
@@ -189,7 +189,7 @@ def test_requests_of_one_turn_become_one_entry() -> None:
     assert bench.appender.pending_bytes == 0
 
 
-def test_who_only_wants_his_places_gets_them_before_the_apply() -> None:
+def test_a_request_that_needs_only_offsets_completes_before_the_apply() -> None:
     left: list[str] = []
 
     async def script(bench: Bench) -> None:
@@ -211,7 +211,7 @@ def test_who_only_wants_his_places_gets_them_before_the_apply() -> None:
     assert bench.appender.pending_bytes == 0
 
 
-def test_a_repetition_of_what_was_answered_and_not_applied_is_not_stored_again() -> None:
+def test_a_duplicate_of_a_committed_unapplied_send_is_not_stored() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.append("first", sequence=1, leave=lambda: None)
@@ -225,7 +225,7 @@ def test_a_repetition_of_what_was_answered_and_not_applied_is_not_stored_again()
 
 
 @pytest.mark.parametrize("reason", ["", "awaited", "reads the state", "gone"])
-def test_applying_may_wait_only_if_all_are_answered_and_no_consumer_waits(reason: str) -> None:
+def test_apply_is_deferred_only_if_no_request_or_consumer_waits(reason: str) -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.appender.is_awaited = lambda *queue: (reason, queue) == ("awaited", (2, 3))
@@ -240,20 +240,20 @@ def test_applying_may_wait_only_if_all_are_answered_and_no_consumer_waits(reason
     scripted(script)
 
 
-def test_offsets_go_on_from_the_store_and_count_what_is_under_way() -> None:
+def test_offsets_continue_from_the_store_and_entries_in_flight() -> None:
     async def script(bench: Bench) -> None:
         bench.store.applied[1, 0] = 10
         bench.raft.serve(1)
         for name in "abc":
             bench.append(name, 2)
             await turn()
-        # The store lags behind what is under way: it must not be asked again.
+        # The store lags behind the entries in flight, so it must not be read again.
         assert [bench.runs(entry)[0][2] for entry in range(3)] == [10, 12, 14]
 
     scripted(script)
 
 
-def test_a_refused_proposal_leaves_no_hole() -> None:
+def test_a_rejected_proposal_leaves_no_offset_gap() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.raft.refusal = DiskFullError("full")
@@ -284,7 +284,7 @@ def test_an_unknown_outcome_reaches_every_request_and_keeps_its_offsets(
         bench.raft.decide(None, error)
         assert bench.answers["a"] == (-1, [], error)
         assert bench.answers["b"] == (-1, [], error)
-        # The entry is still in the log and may be committed: its offsets are taken.
+        # The entry is still in the log and may be committed, so its offsets stay reserved.
         bench.append("c")
         await turn()
         assert bench.runs(1) == [(1, 0, 2, 1)]
@@ -301,7 +301,7 @@ def test_a_new_term_starts_from_the_store() -> None:
         bench.raft.decide(None, LeadershipLostError("lost"))
         with pytest.raises(NotLeaderError):
             bench.append("b")
-        bench.store.applied[1, 0] = 1  # another leader's message took the place
+        bench.store.applied[1, 0] = 1  # another leader's message has offset 0
         bench.raft.serve(3)
         bench.append("c")
         await turn()
@@ -325,7 +325,7 @@ def test_a_new_term_starts_from_the_store_even_if_the_old_one_never_ended() -> N
     scripted(script)
 
 
-def test_what_was_not_proposed_when_serving_ends_is_certainly_not_stored() -> None:
+def test_unproposed_requests_fail_definitely_when_serving_ends() -> None:
     async def script(bench: Bench) -> None:
         with pytest.raises(NotLeaderError):
             bench.append("early")
@@ -342,8 +342,8 @@ def test_what_was_not_proposed_when_serving_ends_is_certainly_not_stored() -> No
     assert bench.appender.pending_bytes == 0
 
 
-def test_an_entry_must_not_get_its_place_while_not_serving() -> None:
-    """Offsets from a store behind the log would stop every replica."""
+def test_an_entry_gets_no_offsets_while_not_serving() -> None:
+    """Offsets taken from a store that lags behind the log would stop every replica."""
 
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
@@ -358,7 +358,7 @@ def test_an_entry_must_not_get_its_place_while_not_serving() -> None:
     scripted(script)
 
 
-def test_large_turns_become_several_entries_in_order() -> None:
+def test_a_large_batch_is_split_into_entries_in_order() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         for number in range(10):
@@ -379,7 +379,7 @@ def test_large_turns_become_several_entries_in_order() -> None:
     assert len(bench.raft.bodies) > 5
 
 
-def test_a_full_window_gathers_larger_entries() -> None:
+def test_requests_are_batched_while_the_in_flight_window_is_full() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         for name in "abcdef":
@@ -398,7 +398,7 @@ def test_a_full_window_gathers_larger_entries() -> None:
     scripted(script, commands_in_flight_max=2)
 
 
-def test_too_much_under_way_is_refused_and_accepted_again() -> None:
+def test_appends_are_rejected_while_too_many_bytes_are_pending() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.append("a", size=3000)
@@ -418,7 +418,7 @@ def test_too_much_under_way_is_refused_and_accepted_again() -> None:
     assert set(bench.answers) == {"a", "b"}
 
 
-def test_a_topic_deleted_meanwhile() -> None:
+def test_an_append_fails_if_its_topic_is_deleted_in_flight() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.append("a")
@@ -445,7 +445,7 @@ def test_store_timestamps_never_go_back_within_a_term() -> None:
     scripted(script)
 
 
-def test_one_failing_callback_does_not_cost_others_their_answers(
+def test_a_failing_callback_does_not_affect_other_requests(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def script(bench: Bench) -> None:
@@ -473,10 +473,10 @@ def test_limits_are_checked(limits: dict[str, int]) -> None:
         AppenderConfig(**limits)
 
 
-# --- repeated sends -----------------------------------------------------------------------------
+# --- deduplication ------------------------------------------------------------------------------
 
 
-def test_a_numbered_request_is_noted_in_its_entry() -> None:
+def test_a_producer_sequence_is_recorded_in_its_entry() -> None:
     async def script(bench: Bench) -> None:
         bench.store.applied[1, 0] = 5
         bench.raft.serve(1)
@@ -498,7 +498,7 @@ def test_a_numbered_request_is_noted_in_its_entry() -> None:
     assert bench.raft.bodies[1][1] == 1
 
 
-def test_a_repetition_waits_for_the_first_attempt() -> None:
+def test_a_duplicate_waits_for_the_first_attempt() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         assert not bench.append("first", 2, sequence=0)
@@ -521,7 +521,7 @@ def test_a_repetition_waits_for_the_first_attempt() -> None:
     ]
 
 
-def test_a_stored_request_is_answered_with_its_place() -> None:
+def test_a_duplicate_of_a_stored_request_gets_the_original_offsets() -> None:
     async def script(bench: Bench) -> None:
         bench.store.sends[7, 1, 0, 4, 2] = LaneBatch(4, 2, 30, 1030)
         bench.raft.serve(1)
@@ -540,7 +540,7 @@ def test_a_stored_request_is_answered_with_its_place() -> None:
 
 
 @pytest.mark.parametrize("error", [NotLeaderError(), DiskFullError("full")])
-def test_a_refused_request_may_come_again(error: DLedgerError) -> None:
+def test_a_rejected_request_can_be_retried(error: DLedgerError) -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.raft.refusal = error
@@ -557,8 +557,8 @@ def test_a_refused_request_may_come_again(error: DLedgerError) -> None:
     scripted(script)
 
 
-def test_what_another_term_left_under_way_is_not_waited_for() -> None:
-    """The new term's store has it, or it is gone."""
+def test_a_retry_does_not_wait_for_an_attempt_of_an_earlier_term() -> None:
+    """In the new term, the earlier attempt is either in the store or lost."""
 
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
@@ -576,7 +576,7 @@ def test_what_another_term_left_under_way_is_not_waited_for() -> None:
     scripted(script)
 
 
-def test_an_overdue_request_is_not_appended_again_in_its_term() -> None:
+def test_a_timed_out_request_is_not_appended_again_in_its_term() -> None:
     async def main() -> None:
         bench = Bench()
         bench.raft.serve(1)
@@ -594,7 +594,7 @@ def test_an_overdue_request_is_not_appended_again_in_its_term() -> None:
         bench.store.sends[7, 1, 0, 0, 1] = LaneBatch(0, 1, 0, 1000)
         await asyncio.sleep(0.6)
         assert bench.answers["applied meanwhile"] == (0, [1000], None)
-        # A later proposal applied means that the overdue ones are: only the store counts now.
+        # Once a later proposal is applied, so are the timed-out ones: only the store counts now.
         bench.append("later")
         await turn()
         bench.raft.decide()
@@ -603,7 +603,7 @@ def test_an_overdue_request_is_not_appended_again_in_its_term() -> None:
     run_virtual(main())
 
 
-def test_stragglers_are_refused() -> None:
+def test_stale_sequences_are_rejected() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.store.sends[7, 1, 1, 3, 1] = Repeated.TOO_OLD
@@ -619,7 +619,7 @@ def test_stragglers_are_refused() -> None:
     scripted(script)
 
 
-def test_a_request_to_a_deleted_topic_may_come_again() -> None:
+def test_a_request_to_a_deleted_topic_can_be_retried() -> None:
     async def script(bench: Bench) -> None:
         bench.raft.serve(1)
         bench.append("first", sequence=0)

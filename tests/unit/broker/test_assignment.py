@@ -1,4 +1,4 @@
-"""Who gets which queues when the broker shares them out."""
+"""Tests for broker-side assignment of queues to the members of a consumer group."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def test_popping_members_get_every_broker(count):
     assert numbers(found) == [("a", -1), ("b", -1)]
 
 
-def test_popping_members_share_with_those_that_follow():
+def test_popping_members_also_get_the_queues_of_the_next_member():
     members = ["w", "x", "y", "z"]
     found = [share(QUEUES, members, me, "AVG", ModeRow("POP", 1)) for me in members]
     own = [share(QUEUES, members, me, "AVG", ModeRow()) for me in members]
@@ -35,7 +35,7 @@ def test_popping_members_share_with_those_that_follow():
         assert set(found[number]) == set(own[number]) | set(own[(number + 1) % 4])
 
 
-def test_more_popping_members_than_queues():
+def test_popping_members_that_outnumber_the_queues_get_one_each():
     members = [f"m{n}" for n in range(9)]
     found = [share(QUEUES, members, me, "AVG", ModeRow("POP", 1)) for me in members]
     assert all(len(queues) == 1 for queues in found)
@@ -43,7 +43,7 @@ def test_more_popping_members_than_queues():
     assert share(QUEUES, members, "stranger", "AVG", ModeRow("POP", 1)) == []
 
 
-def test_only_readable_queues_count():
+def test_only_readable_queues_are_assigned():
     route = TopicRouteData(
         queue_datas=[
             QueueData(broker_name="a", read_queue_count=2, write_queue_count=9, permission=6),

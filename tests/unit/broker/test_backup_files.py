@@ -1,4 +1,4 @@
-"""Backup and restore of a replica's files: a backup is complete, or the operation fails."""
+"""Tests for backup and restore of a replica's files: a backup is complete or fails."""
 
 import os
 import shutil
@@ -36,7 +36,7 @@ class Replica:
         self.log = self.directory / "log"
 
     def append(self, count: int, fill: bytes = b"x") -> int:
-        """Appends entries of 4 KiB and returns the end offset."""
+        """Append `count` entries of 4 KiB and return the log's end offset."""
         Snapshots(self.directory / "snapshots")
         log = CommitLog.open(self.log, LOG_CONFIG)
         for _ in range(count):
@@ -121,7 +121,7 @@ def test_the_whole_log_is_copied_without_a_mark(replica: Replica, target: Path, 
     assert restored_last_index(target) == 40
 
 
-def test_a_torn_tail_above_the_mark_is_cut(replica: Replica, target: Path) -> None:
+def test_a_torn_tail_above_the_mark_is_truncated(replica: Replica, target: Path) -> None:
     mark = replica.append(3)
     end = replica.append(2)
     replica.append(40)
@@ -131,7 +131,7 @@ def test_a_torn_tail_above_the_mark_is_cut(replica: Replica, target: Path) -> No
     assert restored_last_index(target) == 5
 
 
-def test_a_log_that_ends_below_its_mark_is_refused(replica: Replica, target: Path) -> None:
+def test_a_log_that_ends_below_its_mark_is_rejected(replica: Replica, target: Path) -> None:
     replica.append(40)
     segments(replica.log)[-1].unlink()
     with pytest.raises(BackupError, match="damaged"):
@@ -139,7 +139,7 @@ def test_a_log_that_ends_below_its_mark_is_refused(replica: Replica, target: Pat
     assert read_manifest(target) is None
 
 
-def test_a_log_that_lacks_committed_entries_is_refused(replica: Replica, target: Path) -> None:
+def test_a_log_that_lacks_committed_entries_is_rejected(replica: Replica, target: Path) -> None:
     replica.append(3)
     with pytest.raises(BackupError, match="committed entry 4"):
         replica.back_up(target, commit_index=4)
@@ -157,7 +157,7 @@ def test_unchanged_segments_are_not_copied_again(replica: Replica, target: Path)
     assert restored_last_index(target) == 80
 
 
-def test_a_shortened_segment_in_the_backup_is_copied_again(replica: Replica, target: Path) -> None:
+def test_a_truncated_segment_in_the_backup_is_copied_again(replica: Replica, target: Path) -> None:
     replica.append(40)
     replica.back_up(target)
     os.truncate(segments(target / "log")[0], 1000)
@@ -212,7 +212,9 @@ def test_a_required_snapshot_must_be_usable(replica: Replica, target: Path, faul
     assert read_manifest(target) is None
 
 
-def test_a_damaged_snapshot_is_left_out_if_the_log_is_whole(replica: Replica, target: Path) -> None:
+def test_a_damaged_snapshot_is_skipped_if_the_log_is_complete(
+    replica: Replica, target: Path
+) -> None:
     replica.append(3)
     flip(replica.snapshot(2), 100)
     replica.back_up(target)
@@ -229,7 +231,9 @@ def test_a_snapshot_damaged_in_the_backup_is_copied_again(replica: Replica, targ
     assert restored_last_index(target) == 40
 
 
-def test_the_backup_starts_again_if_retention_overtakes_it(replica: Replica, target: Path) -> None:
+def test_the_backup_restarts_if_retention_deletes_its_segments(
+    replica: Replica, target: Path
+) -> None:
     replica.append(60)
     first, second, *_ = segments(replica.log)
 
@@ -244,7 +248,7 @@ def test_the_backup_starts_again_if_retention_overtakes_it(replica: Replica, tar
 
 
 @pytest.mark.parametrize("lost", ["first segment", "snapshot"])
-def test_restore_refuses_an_incomplete_backup(replica: Replica, target: Path, lost: str) -> None:
+def test_restore_rejects_an_incomplete_backup(replica: Replica, target: Path, lost: str) -> None:
     replica.append(60)
     replica.snapshot(50)
     segments(replica.log)[0].unlink()
@@ -281,7 +285,7 @@ def test_an_interrupted_restore_leaves_no_log_to_start_from(
     new = Replica(tmp_path / "new")
 
     def interrupt(*_: object) -> None:
-        assert not new.log.exists()  # a process that is killed here cleans nothing up
+        assert not new.log.exists()  # a process killed here would run no cleanup
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:

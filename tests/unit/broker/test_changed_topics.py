@@ -1,9 +1,9 @@
-"""What is remembered of changed topics."""
+"""Tests for the bounded, versioned history of topic changes."""
 
 from broker.cluster.registration import ChangedTopics
 
 
-def test_changes_since_a_version():
+def test_since_returns_the_topics_changed_after_a_version():
     changes = ChangedTopics()
     assert changes.since(0) == []
     changes.note(["b"])
@@ -12,7 +12,7 @@ def test_changes_since_a_version():
     assert [changes.since(version) for version in range(4)] == [["a", "b", "c"]] * 2 + [["b"], []]
 
 
-def test_what_is_forgotten_is_said_to_be():
+def test_since_returns_none_if_the_history_is_incomplete():
     changes = ChangedTopics(changes_max=2)
     for name in "abc":
         changes.note([name])

@@ -1,4 +1,4 @@
-"""The plan of a cluster on several hosts: made from hosts, read by each, wrong ones refused."""
+"""Tests for generating, loading, validating and editing a cluster plan."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_three_hosts_get_a_replica_and_a_nameserver_each() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3, 4, 5, 6, 9])
-def test_every_host_has_a_part_and_no_group_has_two_replicas_on_one(count: int) -> None:
+def test_every_host_is_used_and_a_groups_replicas_are_on_distinct_hosts(count: int) -> None:
     hosts = [f"h{number}" for number in range(count)]
     plan = plan_of(hosts)
     assert {each.host for each in plan.replicas()} == set(hosts)
@@ -60,7 +60,7 @@ def test_several_groups_share_hosts_and_spread_their_leaders() -> None:
     assert ports == ["10.0.0.1:10911", "10.0.0.1:10921", "10.0.0.1:10931"]
 
 
-def test_what_is_nearer_to_a_replica_goes_first() -> None:
+def test_the_most_specific_setting_takes_precedence() -> None:
     raw = make_plan(Wanted(hosts=HOSTS, settings={"store": {"flush": "async", "map_bytes": 2**21}}))
     raw["groups"][0]["store"] = {"flush": "sync"}
     raw["groups"][0]["replicas"][2]["store"] = {"retention_hours": 5.0}
@@ -70,7 +70,7 @@ def test_what_is_nearer_to_a_replica_goes_first() -> None:
     assert (last.flush, last.map_bytes, last.retention_hours) == ("sync", 2**21, 5.0)
 
 
-def test_the_environment_and_the_caller_go_before_the_plan() -> None:
+def test_environment_and_arguments_override_the_plan() -> None:
     plan = plan_of(HOSTS)
     environ = {"DLEDGER_BROKER__STORE__FLUSH": "async", "DLEDGER_BROKER__LISTEN_HOST": "0.0.0.0"}
     config = plan.config(
@@ -107,7 +107,9 @@ def test_the_environment_and_the_caller_go_before_the_plan() -> None:
         ),
     ],
 )
-def test_a_mistake_is_named_wherever_it_is(tmp_path: Path, change: Any, text: str) -> None:
+def test_an_invalid_plan_is_rejected_with_the_offending_field(
+    tmp_path: Path, change: Any, text: str
+) -> None:
     raw = make_plan(Wanted(hosts=HOSTS))
     change(raw)
     path = tmp_path / "dledger.toml"
@@ -133,12 +135,14 @@ def test_replicas_of_one_host_do_not_share_a_folder() -> None:
         (["a", "b", "c"], {"nameservers": 4}, "--nameservers"),
     ],
 )
-def test_impossible_clusters(hosts: list[str], wanted: dict[str, int], text: str) -> None:
+def test_impossible_topologies_are_rejected(
+    hosts: list[str], wanted: dict[str, int], text: str
+) -> None:
     with pytest.raises(UsageError, match=text):
         make_plan(Wanted(hosts=hosts, **wanted))  # type: ignore[arg-type]
 
 
-def test_hosts_as_people_write_them() -> None:
+def test_host_lists_are_parsed_and_validated() -> None:
     assert split_hosts(" a, b;c ,") == ["a", "b", "c"]
     assert split_hosts("[::1],fd00::2") == ["::1", "fd00::2"]
     assert plan_of(["fd00::2"]).nameserver_addresses == "[fd00::2]:9876"
@@ -152,8 +156,8 @@ def test_hosts_as_people_write_them() -> None:
             split_hosts(text)
 
 
-def test_a_host_finds_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only this machine's own addresses and name are looked at: nothing is sent."""
+def test_the_local_host_is_found_by_address_or_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lookup uses only this machine's addresses and name, and sends nothing."""
     assert own_hosts(["192.0.2.1", "127.0.0.1"]) == ["127.0.0.1"]
     monkeypatch.setattr("socket.gethostname", lambda: "b")
     assert own_hosts(["a.example.com", "b.example.com"]) == ["b.example.com"]
@@ -161,23 +165,23 @@ def test_a_host_finds_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     assert own_hosts(["b.one.example", "b.two.example"]) == []
 
 
-def test_it_listens_where_the_plan_says_unless_only_the_name_is_its_own(
+def test_listen_host_is_the_wildcard_unless_the_address_is_local(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert listen_host("127.0.0.1") == "127.0.0.1"
-    assert listen_host("192.0.2.1") == "0.0.0.0"  # translated on the way
-    debian = [(2, 1, 6, "", ("127.0.1.1", 0))]  # what /etc/hosts says of the machine's own name
+    assert listen_host("192.0.2.1") == "0.0.0.0"  # behind NAT
+    debian = [(2, 1, 6, "", ("127.0.1.1", 0))]  # Debian's /etc/hosts entry for the host name
     monkeypatch.setattr("socket.getaddrinfo", lambda *_args, **_more: debian)
     assert listen_host("host-a") == "0.0.0.0"
 
 
-def test_an_address_that_nobody_answers_at() -> None:
+def test_an_advertised_address_without_a_listener_is_detected() -> None:
     assert is_hidden("127.0.0.1", "10.0.0.1")
     assert not is_hidden("0.0.0.0", "10.0.0.1")
     assert not is_hidden("10.0.0.1", "10.0.0.1")
 
 
-def test_nameservers_trust_whom_the_brokers_trust() -> None:
+def test_nameservers_inherit_the_brokers_tls_and_access_settings() -> None:
     access = {"credentials": "/etc/dledger/cluster.toml"}
     tls = {"certificate": "h.pem", "ca": "ca.pem", "client_certificates": "required"}
     plan = plan_of(
@@ -195,7 +199,7 @@ def test_nameservers_trust_whom_the_brokers_trust() -> None:
     assert tls_options(plan_of(HOSTS)) == []
 
 
-def test_settings_of_a_plan_are_changed_where_they_stand(
+def test_config_set_edits_the_plan_in_place(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "dledger.toml"

@@ -1,4 +1,4 @@
-"""Commands in the log: their bytes, and what happens to malformed ones."""
+"""Tests for the encoding, validation and decoding of replicated commands."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ CASES = [
 
 
 @pytest.mark.parametrize(("body", "command"), CASES)
-def test_decoded_as_encoded(body: bytes, command: object) -> None:
+def test_commands_round_trip(body: bytes, command: object) -> None:
     assert decode_entry(body) == command
     assert decode_entry(memoryview(body)) == command
 
 
-def test_bytes_are_golden() -> None:
+def test_encoding_matches_the_golden_bytes() -> None:
     assert encode_delete_topic("abc").hex() == "120191a3616263"
     assert encode_delete_group("g").hex() == "140192a167c3"
     assert encode_commit_offsets([("g", "t", 1, 300)]).hex() == "1501919194a167a17401cd012c"
@@ -94,10 +94,10 @@ def test_the_count_of_offsets_is_limited(count: int) -> None:
         pytest.param(bytes.fromhex("1501919194a167a17401ff"), id="negative offset"),
     ],
 )
-def test_malformed_commands_are_a_broken_invariant(body: bytes) -> None:
+def test_malformed_commands_raise_invariant_error(body: bytes) -> None:
     with pytest.raises(InvariantError):
         decode_entry(body)
 
 
-def test_types_are_above_those_of_raft() -> None:
+def test_command_types_are_above_the_range_reserved_for_raft() -> None:
     assert all(type_ >= 16 for type_ in CommandType)

@@ -1,4 +1,4 @@
-"""broker.toml: what is accepted and how what is not is named."""
+"""Tests for loading and validating the broker configuration (broker.toml)."""
 
 import re
 
@@ -52,7 +52,7 @@ def values(**changes):
     return {**base, **changes}
 
 
-def test_a_file_is_read_whole(tmp_path):
+def test_all_sections_of_a_file_are_loaded(tmp_path):
     path = tmp_path / "broker.toml"
     path.write_text(MINIMAL)
     config = load_broker_config(path)
@@ -105,7 +105,7 @@ def test_port_zero_is_advertised_as_bound():
         ({"retention_hours": 3}, r"belongs to store\.retention_hours"),
     ],
 )
-def test_wrong_values_are_named(changes, field):
+def test_an_invalid_value_is_rejected_with_its_field_name(changes, field):
     with pytest.raises(ConfigError, match=field):
         build_config(BrokerConfig, values(**changes))
 
@@ -114,7 +114,9 @@ def test_wrong_values_are_named(changes, field):
     ("name", "right"),
     [("LOG_LEVEL", "LOG_LEVEL"), ("STORE_FLUSH", "STORE__FLUSH"), ("STORE__FLUSH", "STORE__FLUSH")],
 )
-def test_a_variable_with_an_underscore_too_few_is_refused(tmp_path, monkeypatch, name, right):
+def test_an_environment_variable_missing_an_underscore_is_rejected(
+    tmp_path, monkeypatch, name, right
+):
     path = tmp_path / "broker.toml"
     path.write_text(render_toml(values()))
     monkeypatch.setenv("DLEDGER_BROKER_SERVICE_HOST", "10.0.0.1")  # as Kubernetes sets it
@@ -124,7 +126,7 @@ def test_a_variable_with_an_underscore_too_few_is_refused(tmp_path, monkeypatch,
         load_broker_config(path)
 
 
-def test_nameservers_may_be_joined_in_one_text():
+def test_one_string_may_list_several_nameservers():
     config = build_config(BrokerConfig, values(nameservers=["a:1;b:2", "[::1]:3, c:4"]))
     assert config.nameservers == ["a:1", "b:2", "[::1]:3", "c:4"]
 
@@ -135,7 +137,7 @@ def test_addresses_are_checked(text):
         parse_address(text)
 
 
-def test_the_settings_of_a_group_are_those_marked_so():
+def test_group_settings_match_the_markers_in_the_docstrings():
     marked = {
         f"{at}{name}"
         for at, record in (

@@ -1,4 +1,4 @@
-"""The registry of clients: membership, subscriptions, expiry and limits."""
+"""Tests for the client registry: membership, subscriptions, expiry and limits."""
 
 from typing import NamedTuple
 
@@ -31,7 +31,7 @@ def join(clients, who, group="g", topics=("t",), now_ms=0, version=1):
     return clients.register_consumer(who, group, kind=KIND, subscriptions=wanted, now_ms=now_ms)
 
 
-def test_joining_is_a_change_and_repeating_is_not():
+def test_only_the_first_registration_changes_the_membership():
     clients = registry()
     assert join(clients, identity(1, "c1"))
     assert not join(clients, identity(1, "c1"), version=2)
@@ -52,7 +52,7 @@ def test_subscriptions_follow_the_newest_version_and_vanish_when_unlisted():
     assert clients.groups_of_topic("u") == []
 
 
-def test_a_group_has_left_a_topic_when_all_of_its_members_say_so():
+def test_a_group_has_left_a_topic_when_no_member_subscribes_to_it():
     clients = registry()
     assert not clients.has_left("g", "t"), "nobody is online"
     join(clients, identity(1, "c1"), topics=())
@@ -76,7 +76,7 @@ def test_closing_one_of_two_connections_of_a_client_keeps_the_client():
 
 
 def test_a_client_is_reached_over_its_newest_connection():
-    """The older one may be gone without a word."""
+    """The older connection may be dead without having been closed."""
     clients = registry()
     for number, client_id in ((1, "c1"), (2, "c2"), (3, "c1")):
         clients.register_producer(identity(number, client_id), "p", 0)
@@ -95,7 +95,7 @@ def test_a_client_is_reached_over_its_newest_connection():
     assert (clients._producing, clients._producer_of) == ({}, {})
 
 
-def test_goodbye_needs_the_right_client_on_the_right_connection():
+def test_unregister_requires_a_matching_client_and_connection():
     clients = registry()
     join(clients, identity(1, "c1"))
     clients.register_producer(identity(1, "c1"), "p", 0)
@@ -107,7 +107,7 @@ def test_goodbye_needs_the_right_client_on_the_right_connection():
     assert clients.statistics().member_count == 0
 
 
-def test_silence_expires_members():
+def test_members_expire_without_heartbeats():
     clients = registry()
     join(clients, identity(1, "c1"), now_ms=0)
     join(clients, identity(2, "c2"), now_ms=60_000)
@@ -120,7 +120,7 @@ def test_silence_expires_members():
     assert (statistics.consumer_group_count, statistics.member_count) == (1, 1)
 
 
-def test_heartbeats_renew():
+def test_heartbeats_renew_the_membership():
     clients = registry()
     join(clients, identity(), now_ms=0)
     clients.register_producer(identity(), "p", 0)
@@ -129,7 +129,7 @@ def test_heartbeats_renew():
     assert clients.expire(150_000) == []
 
 
-def test_limits_refuse_newcomers_and_change_nothing():
+def test_limits_reject_new_members_without_side_effects():
     clients = registry(groups_max=2, members_max=3)
     join(clients, identity(1), group="a")
     clients.register_producer(identity(1), "p", 0)
@@ -142,7 +142,7 @@ def test_limits_refuse_newcomers_and_change_nothing():
     assert clients.statistics().member_count == 3
 
 
-def test_too_many_topics_are_refused(monkeypatch):
+def test_too_many_topics_are_rejected(monkeypatch):
     monkeypatch.setattr(consumers, "TOPICS_PER_GROUP_MAX", 2)
     clients = registry()
     with pytest.raises(InvalidParameterError, match="more than 2 topics"):
@@ -150,7 +150,7 @@ def test_too_many_topics_are_refused(monkeypatch):
     assert clients.consumer_group("g") is None
 
 
-def test_a_client_that_changes_its_name_is_a_change():
+def test_a_new_client_id_on_a_connection_changes_the_membership():
     clients = registry()
     join(clients, identity(1, "c1"))
     assert join(clients, identity(1, "renamed"))

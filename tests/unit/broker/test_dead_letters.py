@@ -1,4 +1,4 @@
-"""What becomes of a message that a consumer could not process."""
+"""Tests for redelivery and dead-lettering of messages that a consumer sends back."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ def back(
 
 
 @pytest.mark.parametrize(("times", "wanted", "level"), [(0, 0, 3), (2, 0, 5), (2, 9, 9)])
-def test_it_comes_again_later_and_later(times: int, wanted: int, level: int) -> None:
+def test_the_redelivery_delay_grows_unless_a_level_is_requested(
+    times: int, wanted: int, level: int
+) -> None:
     result = back(message(times, UNIQ_KEY="U"), wanted)
     assert (result.topic, result.delay_level, result.reconsume_times, result.is_dead) == (
         "%RETRY%g",
@@ -55,7 +57,7 @@ def test_it_comes_again_later_and_later(times: int, wanted: int, level: int) -> 
     assert result.properties["ORIGIN_MESSAGE_ID"] == message().offset_message_id
 
 
-def test_the_first_topic_and_id_stay() -> None:
+def test_the_original_topic_and_message_id_are_kept() -> None:
     result = back(message(1, RETRY_TOPIC="first", ORIGIN_MESSAGE_ID="id", REAL_TOPIC="%RETRY%g"))
     assert result.properties["RETRY_TOPIC"] == "first"
     assert result.properties["ORIGIN_MESSAGE_ID"] == "id"
@@ -64,7 +66,7 @@ def test_the_first_topic_and_id_stay() -> None:
 @pytest.mark.parametrize(
     ("times", "wanted", "reconsume_max"), [(3, 0, None), (3, 5, None), (0, -1, None), (1, 0, 1)]
 )
-def test_a_dead_letter_says_where_it_came_from(
+def test_a_dead_letter_records_its_origin(
     times: int, wanted: int, reconsume_max: int | None
 ) -> None:
     result = back(message(times, RETRY_TOPIC="first", DELAY="3"), wanted, reconsume_max)
@@ -74,7 +76,7 @@ def test_a_dead_letter_says_where_it_came_from(
     assert result.properties["DLQ_ORIGIN_MESSAGE_ID"] == message().offset_message_id
 
 
-def test_the_consumers_own_maximum_counts() -> None:
+def test_the_consumers_retry_limit_overrides_the_groups() -> None:
     assert not back(message(3), reconsume_max=4).is_dead
     assert back(message(3), reconsume_max=-1).is_dead
     assert not back(message(99), group=GroupConfig(name="g", retry_max=-1)).is_dead
@@ -94,7 +96,7 @@ def test_reasons_and_times_are_kept() -> None:
 
 @pytest.mark.parametrize("group", ["g", "g" * 120])
 @pytest.mark.parametrize("free", [0, 20, 40, 150, 300, 500, 3000])
-def test_there_is_always_room_for_what_must_be_noted(free: int, group: str) -> None:
+def test_required_properties_always_fit_the_size_limit(free: int, group: str) -> None:
     notes = {"CLUSTER": "c", "MSG_REGION": "r", "TRACE_ON": "true"}
     used = len(encode_properties({**notes, "own": "x"}))
     own = "x" * (PROPERTIES_BYTES_MAX - used - free + 1)
@@ -111,12 +113,12 @@ def test_there_is_always_room_for_what_must_be_noted(free: int, group: str) -> N
         assert rules.plan(properties, topic=result.topic, queue_id=2**31 - 1, now_ms=10**13)
 
 
-def test_text_that_was_none_when_it_was_sent_may_not_fit_any_more() -> None:
+def test_a_property_that_grew_too_large_in_decoding_is_dropped() -> None:
     result = back(message(broken="\ufffd" * 30_000, own="x"), delay_level=-1)
     assert (result.properties["own"], "broken" in result.properties) == ("x", False)
 
 
-def test_a_reason_is_text() -> None:
+def test_a_reason_is_sanitized() -> None:
     assert clean_reason(" \ud800 \x00 x ") == "? x"
 
 

@@ -1,4 +1,4 @@
-"""Which messages wait, where, until when; and what they look like afterwards."""
+"""Tests for delayed messages: timer topic, due time, delivered form and recall handles."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_the_default_table_has_rocketmqs_18_levels() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "1", "0s", "1w", "-1s", "1s,5s", "401d", "1s " * 65])
-def test_a_bad_table_is_refused(text: str) -> None:
+def test_an_invalid_level_table_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="delay_levels"):
         parse_levels(text)
 
@@ -44,7 +44,7 @@ def test_a_bad_table_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("level", "queue_id", "delay_ms"), [("1", 0, 1000), ("3", 2, 10_000), ("99", 17, 7_200_000)]
 )
-def test_a_level_waits_in_its_queue_of_the_schedule_topic(
+def test_a_delay_level_selects_a_queue_of_the_schedule_topic(
     level: str, queue_id: int, delay_ms: int
 ) -> None:
     parking = plan(DELAY=level, TIMER_DELAY_MS="5", a="b")
@@ -58,7 +58,8 @@ def test_a_level_waits_in_its_queue_of_the_schedule_topic(
 @pytest.mark.parametrize(
     ("properties", "delay_ms"),
     [
-        # Of the present, a part of a millisecond was cut off: a delay counts from the next.
+        # The current time is truncated to milliseconds, so a delay counts from the next
+        # millisecond.
         ({"TIMER_DELAY_SEC": "5"}, 5001),
         ({"TIMER_DELAY_MS": "7"}, 8),
         ({"TIMER_DELAY_MS": str(40 * DAY)}, 40 * DAY + 1),
@@ -66,7 +67,7 @@ def test_a_level_waits_in_its_queue_of_the_schedule_topic(
         ({"DELAY": "0", "TIMER_DELAY_MS": "1"}, 2),
     ],
 )
-def test_any_other_time_waits_in_the_timer_topic(properties: dict[str, str], delay_ms: int) -> None:
+def test_an_arbitrary_delay_uses_the_timer_topic(properties: dict[str, str], delay_ms: int) -> None:
     parking = plan(**properties)
     assert parking[:3] == ("rmq_sys_wheel_timer", 0, NOW + delay_ms)
 
@@ -85,7 +86,7 @@ def test_any_other_time_waits_in_the_timer_topic(properties: dict[str, str], del
         {"note": "no DELAY here"},
     ],
 )
-def test_what_is_due_is_not_delayed(properties: dict[str, str]) -> None:
+def test_a_message_that_is_already_due_is_not_delayed(properties: dict[str, str]) -> None:
     assert plan(**properties) is None
 
 
@@ -98,7 +99,7 @@ def test_what_is_due_is_not_delayed(properties: dict[str, str]) -> None:
         {"TIMER_DELAY_MS": str(40 * DAY + 1)},
     ],
 )
-def test_what_makes_no_sense_is_refused(properties: dict[str, str]) -> None:
+def test_an_invalid_delay_is_rejected(properties: dict[str, str]) -> None:
     with pytest.raises(MessageRejectedError):
         plan(**properties)
 
@@ -113,7 +114,7 @@ def test_what_makes_no_sense_is_refused(properties: dict[str, str]) -> None:
         (b"a\x01b\x02TIMER_DELIVER_MS\x015\x02", True),
     ],
 )
-def test_is_delayed(raw: bytes, expected: bool) -> None:
+def test_is_delayed_detects_delay_properties(raw: bytes, expected: bool) -> None:
     assert is_delayed(raw) is expected
 
 
@@ -136,7 +137,7 @@ def stored(properties: str, topic: str = "SCHEDULE_TOPIC_XXXX") -> bytes:
     )
 
 
-def test_a_delivered_message_is_the_one_sent() -> None:
+def test_a_delivered_message_equals_the_sent_message() -> None:
     parking = plan(DELAY="3", TAGS="a", KEYS="k1 k2", UNIQ_KEY="U")
     delivery = delivered(stored(parking.properties))
     assert (delivery.topic, delivery.queue_id) == ("t", 3)
@@ -160,7 +161,7 @@ def test_a_delivered_message_is_the_one_sent() -> None:
     }
 
 
-def test_consumers_see_for_when_a_message_was_delayed() -> None:
+def test_a_delivered_message_carries_its_due_time() -> None:
     for asked in ({"TIMER_DELAY_SEC": "5"}, {"TIMER_DELIVER_MS": str(NOW + 5001)}):
         parking = plan(**asked)
         message = delivered(stored(parking.properties, parking.topic)).encode(3)
@@ -176,18 +177,18 @@ def test_consumers_see_for_when_a_message_was_delayed() -> None:
         assert not is_delayed(again.encode())
 
 
-def test_a_parked_message_without_a_target_is_refused() -> None:
+def test_a_parked_message_without_a_target_is_rejected() -> None:
     with pytest.raises(InvalidParameterError):
         delivered(stored("a\x01b\x02"))
 
 
-def test_handles() -> None:
+def test_recall_handles_round_trip() -> None:
     handle = RecallHandle("topic", "broker-a", NOW, "U" * 32)
     assert decode_handle(handle.encode()) == handle
     assert decode_handle(handle.encode().rstrip("=")) == handle
 
 
 @pytest.mark.parametrize("text", ["", "!", "djEgYQ==", "ü", RecallHandle("t", "b", 1, "")[0]])
-def test_a_bad_handle_is_refused(text: str) -> None:
+def test_a_malformed_recall_handle_is_rejected(text: str) -> None:
     with pytest.raises(InvalidParameterError, match="handle"):
         decode_handle(text)

@@ -1,4 +1,4 @@
-"""The digest of the state: the same however entries are batched, another one for another state."""
+"""Tests for the state digest, which detects divergence between replicas."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ BODIES: list[Callable[[], bytes]] = [
 ]
 
 
-def test_it_does_not_depend_on_batches_or_restarts(tmp_path: Path) -> None:
+def test_the_digest_does_not_depend_on_batching_or_restarts(tmp_path: Path) -> None:
     bodies = [make() for make in BODIES] * 4
     one, many = Replica(tmp_path / "one"), Replica(tmp_path / "many")
     one.apply(*bodies)
@@ -84,23 +84,23 @@ def test_it_does_not_depend_on_batches_or_restarts(tmp_path: Path) -> None:
     assert one.digest == many.digest
     assert one.checkpoints == many.checkpoints
     assert [index for index, _ in one.checkpoints] == [5, 10, 15, 20, 25, 30]
-    # Of one batch only the newest is reported, which is enough.
+    # A batch reports only its newest checkpoint, which is sufficient.
     assert [effect.checkpoint for effect in one.effects] == [one.checkpoints[-1]]
     assert one.store.digest() == many.store.digest()
 
 
-def test_few_checkpoints_are_kept(tmp_path: Path) -> None:
+def test_only_the_newest_checkpoints_are_kept(tmp_path: Path) -> None:
     replica = Replica(tmp_path, digest_entries=1)
     replica.apply(*[b"\x01"] * 100)
     assert [index for index, _ in replica.checkpoints] == list(range(93, 101))
     assert replica.digest == bytes(16)
 
 
-def test_a_replica_whose_state_differs_refuses_the_leaders_digest_for_good(tmp_path: Path) -> None:
+def test_a_diverged_replica_rejects_the_digest_even_after_a_restart(tmp_path: Path) -> None:
     good, bad = Replica(tmp_path / "good"), Replica(tmp_path / "bad")
     for replica in (good, bad):
         replica.apply(encode_put_topic(TopicConfig(name="a")))
-    with bad.store.write() as batch:  # what a bug or a broken disk may do
+    with bad.store.write() as batch:  # simulates a bug or disk corruption
         batch.put_topic(TopicConfig(name="only here"))
     for replica in (good, bad):
         replica.apply(*[encode_put_topic(TopicConfig(name="b"))] * 4)
@@ -114,14 +114,14 @@ def test_a_replica_whose_state_differs_refuses_the_leaders_digest_for_good(tmp_p
         bad.restart()
 
 
-def test_one_that_is_not_remembered_is_not_judged(tmp_path: Path) -> None:
+def test_a_digest_for_an_unknown_checkpoint_is_ignored(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     replica.apply(b"\x01", encode_digest(77, b"x" * 16))
     assert replica.store.applied_index == 2
 
 
-def test_what_comes_of_pops_counts(tmp_path: Path) -> None:
-    """A row that is missing on one replica shows itself with the next acknowledgement."""
+def test_the_digest_covers_the_results_of_pop_commands(tmp_path: Path) -> None:
+    """A row that is missing on one replica changes the digest at the next ack."""
     replicas = [Replica(tmp_path / name) for name in "ab"]
     part = Part("t", 0, -1, -1, 0, 2, 0, b"\3")
     for replica in replicas:

@@ -1,4 +1,4 @@
-"""Errors become answers, and fatal ones end the process."""
+"""Tests for the request dispatcher: forwarding, error responses and fatal errors."""
 
 import asyncio
 import inspect
@@ -77,7 +77,7 @@ def raising_later(error):
 
 
 @pytest.mark.parametrize("make", [raising, raising_later])
-def test_a_refusal_is_answered(make):
+def test_a_rejection_becomes_an_error_response(make):
     error = TopicNotFoundError("t")
     setup = Setup(make(error))
     assert asyncio.run(setup.run()) == [error]
@@ -85,13 +85,13 @@ def test_a_refusal_is_answered(make):
 
 
 @pytest.mark.parametrize("make", [raising, raising_later])
-def test_a_lost_leadership_without_effect_is_redirected(make):
+def test_a_request_is_forwarded_after_not_leader_error(make):
     setup = Setup(make(NotLeaderError()), place=Place.LEADER)
     assert asyncio.run(setup.run()) == []
     assert setup.forwarder.forwarded == [5]
 
 
-def test_only_the_leaders_requests_are_redirected_by_a_follower():
+def test_a_follower_forwards_only_leader_requests():
     handled = []
     for place, forwarded in ((Place.LEADER, [5]), (Place.HERE, [])):
         setup = Setup(lambda *_: handled.append(1), place=place, serving=False)
@@ -100,7 +100,7 @@ def test_only_the_leaders_requests_are_redirected_by_a_follower():
     assert handled == [1]
 
 
-def test_what_a_follower_does_not_find_the_leader_may_have():
+def test_a_follower_forwards_a_request_for_an_unknown_topic():
     for serving, forwarded in ((False, [5]), (True, [])):
         setup = Setup(raising(TopicNotFoundError("t")), Place.HERE_THEN_LEADER, serving)
         asyncio.run(setup.run())
@@ -112,14 +112,14 @@ def test_what_a_follower_does_not_find_the_leader_may_have():
     "error",
     [InvariantError("broken"), CorruptRecordError("file", 7, Corruption.BAD_CHECKSUM)],
 )
-def test_fatal_errors_are_answered_and_reported(make, error):
+def test_a_fatal_error_gets_a_response_and_is_reported(make, error):
     setup = Setup(make(error))
     assert asyncio.run(setup.run()) == [error]
     assert setup.fatal == [error]
 
 
 @pytest.mark.parametrize("make", [raising, raising_later])
-def test_a_bug_costs_one_request(make, caplog):
+def test_an_unexpected_exception_fails_only_its_request(make, caplog):
     error = KeyError("bug")
     setup = Setup(make(error))
     assert asyncio.run(setup.run()) == [error]
@@ -127,7 +127,7 @@ def test_a_bug_costs_one_request(make, caplog):
     assert len([r for r in caplog.records if r.levelname == "ERROR"]) == 1
 
 
-def test_unknown_codes_are_named():
+def test_an_unknown_request_code_is_named_in_the_response():
     setup = Setup(raising(KeyError()))
     setup.command = Command(77, 1)
     assert asyncio.run(setup.run()) == [(3, " request type 77 not supported")]
@@ -150,7 +150,7 @@ def test_a_failed_background_task_is_fatal(caplog):
     assert "name=loop" in caplog.text
 
 
-async def test_stopping_answers_requests_under_way_as_unknown():
+async def test_shutdown_fails_requests_in_flight_with_an_unknown_outcome():
     async def forever(_connection, _command):
         await asyncio.Event().wait()
 

@@ -1,4 +1,4 @@
-"""Tag expressions become sets of hashes."""
+"""Tests for parsing tag expressions into sets of tag hashes."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from dledger.message import java_hash
 
 
 @pytest.mark.parametrize("expression", ["", "*", " * ", "  ", "a || *"])
-def test_everything_passes(expression):
+def test_an_empty_or_wildcard_expression_matches_everything(expression):
     assert parse_tag_expression(expression) is None
 
 
@@ -32,7 +32,7 @@ def test_everything_passes(expression):
         ("中文", {"中文"}),
     ],
 )
-def test_tags_pass_by_their_hash(expression, tags):
+def test_tags_are_matched_by_hash(expression, tags):
     assert parse_tag_expression(expression) == {java_hash(tag) for tag in tags}
 
 
@@ -40,12 +40,12 @@ def test_tags_pass_by_their_hash(expression, tags):
     "expression",
     ["||", " || || ", "x" * (EXPRESSION_LENGTH_MAX + 1), "||".join(map(str, range(TAGS_MAX + 1)))],
 )
-def test_nonsense_is_refused(expression):
+def test_invalid_expressions_are_rejected(expression):
     with pytest.raises(SubscriptionParseError):
         parse_tag_expression(expression)
 
 
-def test_hashes_are_signed_whatever_the_client_sends():
+def test_tag_hashes_are_normalized_to_signed():
     assert tag_codes([2**32 - 1, -1, 5]) == {-1, 5}
 
 
@@ -56,7 +56,7 @@ def test_the_expression_decides_and_codes_are_the_fallback():
     assert subscription_codes("", [], []) is None
 
 
-def test_there_are_two_filter_languages():
+def test_only_tag_and_sql92_filters_are_supported():
     assert not is_sql("TAG")
     assert not is_sql("")
     assert is_sql("SQL92")
@@ -64,7 +64,7 @@ def test_there_are_two_filter_languages():
         is_sql("XPATH")
 
 
-def test_large_subscriptions_are_refused():
+def test_large_subscriptions_are_rejected():
     check_subscription_size("t", TAGS_MAX)
     with pytest.raises(InvalidParameterError, match="t"):
         check_subscription_size("t", TAGS_MAX + 1)

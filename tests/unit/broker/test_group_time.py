@@ -1,4 +1,4 @@
-"""The clock by which a group lets things get old."""
+"""Tests for the broker group's replicated clock, which drives retention and expiry."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
     made.store.close()
 
 
-def test_it_never_goes_back_and_marks_only_what_is_new(machine: Machine) -> None:
+def test_the_clock_is_monotonic_and_marks_only_new_offsets(machine: Machine) -> None:
     rows = machine.store.rows
     assert (clock_ms(rows), newest_mark(rows), first_mark(rows)) == (None, -1, (0, 0))
     machine.apply(TimeSeen(1000, 50, 0), TimeSeen(900, 50, 0), TimeSeen(950, 70, 0))
@@ -51,7 +51,7 @@ def test_it_never_goes_back_and_marks_only_what_is_new(machine: Machine) -> None
     assert [effects.group_ms for effects in machine.effects] == [1000, 3000, 3000]
 
 
-def test_wall_clocks_that_jump_do_not_move_it(machine: Machine) -> None:
+def test_wall_clock_jumps_do_not_move_the_group_clock(machine: Machine) -> None:
     wall = ManualClock(wall_ms=5_000_000)
     clock = GroupClock(machine.store, wall)
     clock.on_serving(1)
@@ -67,7 +67,7 @@ def test_wall_clocks_that_jump_do_not_move_it(machine: Machine) -> None:
     assert later.now_ms() == 5_002_000
 
 
-def test_an_election_costs_no_time(machine: Machine) -> None:
+def test_the_clock_keeps_running_through_an_election(machine: Machine) -> None:
     wall = ManualClock(wall_ms=1)
     follower = GroupClock(machine.store, wall)
     machine.apply(TimeSeen(60_000, 0, 0))
@@ -75,21 +75,21 @@ def test_an_election_costs_no_time(machine: Machine) -> None:
     wall.advance(30)
     follower.on_serving(2)
     assert follower.now_ms() == 90_000
-    follower.applied(60_000)  # by an entry of its own
+    follower.applied(60_000)  # the leader applies its own entry
     wall.advance(1)
     assert follower.now_ms() == 91_000
     follower.on_stopped_serving()
     follower.applied(95_000)
     assert follower.now_ms() == 95_000
     machine.apply(TimeSeen(200_000, 0, 0))
-    machine.store.rows.replaced()  # by a snapshot
+    machine.store.rows.replaced()  # as when a snapshot is installed
     assert follower.now_ms() == 200_000
 
 
-def test_what_is_applied_after_a_snapshot_gets_old_by_its_clock(machine: Machine) -> None:
+def test_entries_applied_after_a_snapshot_use_the_snapshots_clock(machine: Machine) -> None:
     seen: list[AppliedEffects] = []
     behind = BrokerStateMachine(machine.store, seen.append)
-    machine.apply(TimeSeen(200_000, 0, 0))  # what the snapshot holds
+    machine.apply(TimeSeen(200_000, 0, 0))  # the snapshot's content
     machine.store.rows.replaced()
     topic = encode_put_topic(TopicConfig(name="t"))
     behind.apply([LogEntry(behind.applied_index + 1, 1, topic)])
@@ -97,23 +97,23 @@ def test_what_is_applied_after_a_snapshot_gets_old_by_its_clock(machine: Machine
 
 
 @pytest.mark.parametrize("wall_ms", [1, 10**15])
-def test_it_begins_where_the_stamps_of_before_end(machine: Machine, wall_ms: int) -> None:
+def test_the_clock_starts_at_the_newest_existing_timestamp(machine: Machine, wall_ms: int) -> None:
     clock = GroupClock(machine.store, ManualClock(wall_ms=wall_ms), lambda: 5_000_000)
     clock.on_serving(1)
     assert clock.now_ms() == 5_000_000
 
 
-def test_time_without_a_leader_does_not_count(machine: Machine) -> None:
+def test_a_long_time_without_a_leader_is_capped(machine: Machine) -> None:
     wall = ManualClock(wall_ms=1)
     follower = GroupClock(machine.store, wall)
     machine.apply(TimeSeen(60_000, 0, 0))
     follower.applied(60_000)
-    wall.advance(3 * 86_400)  # two of three machines are away
+    wall.advance(3 * 86_400)  # two of three machines are down
     follower.on_serving(2)
     assert follower.now_ms() == 180_000
 
 
-def test_until_all_replicas_know_it_wall_clocks_count(tmp_path: Path) -> None:
+def test_the_wall_clock_is_used_below_the_required_feature_level(tmp_path: Path) -> None:
     machine = Machine(tmp_path, Level.SECOND_RELEASE)
     wall = ManualClock(wall_ms=1000)
     clock = GroupClock(machine.store, wall)

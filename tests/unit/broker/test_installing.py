@@ -1,4 +1,4 @@
-"""A received snapshot takes the place of log and state: wholly, whatever happens beside it."""
+"""Tests for taking snapshots, and for installing them atomically despite faults."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ REPLICA = {"id": "a", "address": "127.0.0.1:1", "raft_address": "127.0.0.1:2"}
 
 
 class TurningMaintenance(InlineMaintenance):
-    """Lets others have their turn around each piece of work, as a thread does."""
+    """Inline maintenance that yields to the event loop around each job, like a thread."""
 
     async def run(
         self, work: Callable[[], Any], meanwhile: Callable[[], None] | None = None
@@ -49,7 +49,7 @@ class TurningMaintenance(InlineMaintenance):
 
 
 class Replica:
-    """The disk of one replica, and another one's snapshot for it."""
+    """The storage of one replica, and a snapshot from its leader to install."""
 
     def __init__(self, directory: Path, *, flush: str = "sync") -> None:
         store = {"segment_bytes": 64 * 1024, "disk_free_min_bytes": 1, "flush": flush}
@@ -97,7 +97,7 @@ class Replica:
         return writer
 
     async def install(self, writer: SnapshotWriter) -> int:
-        """Returns the applied index afterwards, or raises why it failed."""
+        """Install the snapshot and return the applied index, or raise the failure."""
         result: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
         def done(applied_index: int | None, error: DLedgerError | None) -> None:
@@ -110,7 +110,7 @@ class Replica:
         return await result
 
     def restart(self, *, power_cut: int | None = None) -> None:
-        """Begins again with what a killed process leaves, or a loss of power with this seed."""
+        """Reopen the stores after a kill, or after a power loss seeded by `power_cut`."""
         self.stores.store.close(clean=False)
         if power_cut is None:
             self.fs = self.fs.process_death()
@@ -122,7 +122,7 @@ class Replica:
         self.installer = self.make_installer()
 
 
-def test_a_snapshot_is_taken_before_much_would_have_to_be_applied_again(
+def test_a_snapshot_is_taken_when_the_replay_limit_is_reached(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_scheduler, "REPLAY_ENTRIES_MAX", 10)
@@ -149,7 +149,8 @@ def test_a_snapshot_is_taken_before_much_would_have_to_be_applied_again(
                 replica.append(replica.stores.log.last_index + 1, index, 1)
             replica.apply(index, 1)
             await taken(index)
-        # After a reboot a long log is applied again: first that, then a snapshot.
+        # After a reboot, a long log is replayed. The next snapshot waits until the replay has
+        # caught up.
         replica.append(36, 70, 1)
         for index in (45, 60):
             replica.apply(index, 1)
@@ -162,7 +163,7 @@ def test_a_snapshot_is_taken_before_much_would_have_to_be_applied_again(
     asyncio.run(scenario())
 
 
-def test_an_installation_waits_for_a_copy_that_is_being_made(tmp_path: Path) -> None:
+def test_an_installation_waits_for_a_snapshot_in_progress(tmp_path: Path) -> None:
     async def scenario(turns: int) -> None:
         replica = Replica(tmp_path / str(turns))
         replica.append(1, 5, 1)
@@ -183,10 +184,10 @@ def test_an_installation_waits_for_a_copy_that_is_being_made(tmp_path: Path) -> 
         asyncio.run(scenario(turns))
 
 
-async def test_a_disk_that_fills_up_meanwhile_does_not_end_the_replica(
+async def test_a_disk_that_fills_up_during_installation_is_not_fatal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And what is acknowledged afterwards is there at the next start."""
+    """Entries acknowledged after the installation also survive a restart."""
 
     replica = Replica(tmp_path)
     replica.append(1, 5, 1)
@@ -211,7 +212,7 @@ async def test_a_disk_that_fills_up_meanwhile_does_not_end_the_replica(
     assert read_marker(replica.config.data_directory) is None
 
 
-async def test_before_anything_has_changed_a_full_disk_is_no_failure(
+async def test_a_full_disk_before_installation_leaves_the_replica_intact(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = Replica(tmp_path)
@@ -231,7 +232,7 @@ async def test_before_anything_has_changed_a_full_disk_is_no_failure(
     assert await replica.install(await replica.receive()) == APPLIED
 
 
-async def test_what_fails_half_way_ends_the_replica_and_is_finished_at_the_next_start(
+async def test_a_partial_installation_is_fatal_and_completes_on_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = Replica(tmp_path)
@@ -247,10 +248,10 @@ async def test_what_fails_half_way_ends_the_replica_and_is_finished_at_the_next_
     assert (replica.stores.log.last_index, replica.stores.store.applied_index) == (900, APPLIED)
 
 
-async def test_a_snapshot_that_was_received_only_is_none(
+async def test_a_received_but_uninstalled_snapshot_is_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The replica's own one stays, also if the log has an entry at the received one's index."""
+    """The local snapshot is used even if the log reaches the received snapshot's index."""
 
     replica = Replica(tmp_path)
     replica.append(1, 5, 1)
@@ -269,10 +270,10 @@ def _dies(*_arguments: object) -> None:
 
 
 @pytest.mark.parametrize(("term", "applied"), [(3, APPLIED), (2, 0)])
-def test_a_snapshot_counts_only_if_its_entry_is_in_the_log(
+def test_a_snapshot_is_used_only_if_its_entry_is_in_the_log(
     tmp_path: Path, term: int, applied: int
 ) -> None:
-    """An earlier version kept what it had received among its own."""
+    """An earlier version stored received snapshots among the replica's own."""
     replica = Replica(tmp_path)
     replica.append(1, 1000, term)
     own = replica.config.data_directory / "snapshots"
@@ -282,8 +283,8 @@ def test_a_snapshot_counts_only_if_its_entry_is_in_the_log(
     assert replica.stores.store.applied_index == applied
 
 
-async def test_the_log_has_reached_the_state_when_it_is_synced_so_far(tmp_path: Path) -> None:
-    """With flush "async" entries count as durable before: a power cut takes them back."""
+async def test_an_installation_completes_only_when_the_log_is_synced(tmp_path: Path) -> None:
+    """With flush "async", entries count as durable early and a power cut can lose them."""
 
     replica = Replica(tmp_path, flush="async")
     replica.append(1, 5, 1)
@@ -299,7 +300,7 @@ async def test_the_log_has_reached_the_state_when_it_is_synced_so_far(tmp_path: 
     assert replica.stores.store.applied_index == APPLIED
 
 
-async def test_the_log_is_not_shortened_by_a_snapshot_that_was_damaged_meanwhile(
+async def test_a_damaged_snapshot_is_replaced_before_the_log_is_trimmed(
     tmp_path: Path,
 ) -> None:
     replica = Replica(tmp_path)

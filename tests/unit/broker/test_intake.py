@@ -1,4 +1,4 @@
-"""From what a client sends to what is stored."""
+"""Tests for validating incoming messages and encoding them in the stored format."""
 
 from dataclasses import dataclass
 
@@ -38,7 +38,7 @@ def encode(body=b"x", is_batch=False, **fields):
     )
 
 
-def test_a_message_is_complete_but_for_its_place():
+def test_an_encoded_message_is_complete_except_for_its_offsets():
     text = "TAGS\x01a\x02KEYS\x01k1 k2\x02UNIQ_KEY\x01U\x02"
     (message,), unique_key = encode(b"body", properties=text)
     assert unique_key == "U"
@@ -70,7 +70,7 @@ def test_properties_are_completed_and_cleaned(properties, expected):
     assert stored.properties == {**expected, **ADDED}
 
 
-def test_the_stored_string_ends_with_the_separator():
+def test_the_stored_properties_end_with_the_separator():
     (message,), _ = encode(properties="a\x01b")
     assert message.stored.endswith(b"\x02")
 
@@ -85,25 +85,25 @@ def test_the_stored_string_ends_with_the_separator():
         ({"reconsume_times": -1}, InvalidParameterError),
     ],
 )
-def test_what_cannot_be_kept_is_refused(fields, error):
+def test_invalid_messages_are_rejected(fields, error):
     with pytest.raises(error):
         encode(**fields)
 
 
 @pytest.mark.parametrize("name", ["DELAY", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS"])
-def test_a_delayed_message_in_a_batch_is_refused(name):
+def test_a_delayed_message_in_a_batch_is_rejected(name):
     properties = f"{name}\x013\x02".encode()
     with pytest.raises(MessageRejectedError, match="batch"):
         encode(encode_batch_element(b"x", properties), is_batch=True)
 
 
-def test_address_and_transaction_bits_are_not_the_clients():
+def test_the_clients_address_and_transaction_flags_are_cleared():
     (message,), _ = encode(sys_flag=0x30 | 0x8 | 0x1)
     assert decode_stored(message.stored, decompress=False).sys_flag == 0x1
 
 
-def test_what_is_set_on_a_batch_each_of_its_messages_has():
-    """As hooks that trace do, in RocketMQ's Java clients."""
+def test_batch_properties_are_inherited_by_each_message():
+    """Tracing hooks in RocketMQ's Java clients set properties on the batch."""
     elements = [(b"1", b"UNIQ_KEY\x01A1\x02"), (b"2", b"own\x01mine\x02UNIQ_KEY\x01A2")]
     body = b"".join(encode_batch_element(*element) for element in elements)
     shared = "WAIT\x01true\x02UNIQ_KEY\x01B\x02traceparent\x01t\x02own\x01shared\x02"
@@ -126,7 +126,7 @@ def test_a_batch_keeps_order_flags_and_keys():
     assert {m.unique_key for m in encoded} == {b"NEW"}
 
 
-def test_batches_are_bounded_and_whole():
+def test_empty_torn_and_oversized_batches_are_rejected():
     one = encode_batch_element(b"x", b"")
     with pytest.raises(MessageRejectedError, match="without messages"):
         encode(b"", is_batch=True)
@@ -138,7 +138,7 @@ def test_batches_are_bounded_and_whole():
         encode(encode_batch_element(bytes(2**20), b"") * 5, is_batch=True)
 
 
-def test_a_key_that_is_not_text_is_stored_as_it_is():
+def test_a_key_that_is_not_utf8_is_stored_unchanged():
     element = encode_batch_element(b"x", b"UNIQ_KEY\x01\xff\x02")
     (message,), _ = encode(element, is_batch=True)
     assert message.unique_key == b"\xff"
@@ -155,8 +155,8 @@ class PlacedHeader(Header):
     queue_id: int = 2
 
 
-def test_a_message_like_one_before_keeps_its_own_words():
-    """The first of a kind is looked at, the others are taken to be like it but for their keys."""
+def test_a_message_with_cached_properties_keeps_its_own_keys():
+    """Properties are parsed once. Later messages that differ only in keys reuse them."""
     intake = MessageIntake(cluster_name="C", store_host=HOST, new_unique_key=lambda: "NEW")
     for number, words in enumerate(("a b", "c", "", "d  e")):
         text = f"TAGS\x01x\x02KEYS\x01{words}\x02UNIQ_KEY\x01U{number}\x02"

@@ -1,8 +1,9 @@
-"""Whoever keeps something of the replicated state in memory must hear of an installed snapshot.
+"""Check that in-memory caches of replicated state survive a snapshot installation.
 
-Applied entries say what they change; a snapshot replaces everything at once. So every class of the
-broker that sees the state and remembers anything stands in a table here, with what makes that right
-after an installation. A new one, or a new attribute, fails until somebody has thought about it.
+Applied entries report their changes, but a snapshot replaces the whole state at once. Every broker
+class that can read the state and has mutable attributes must therefore be listed here, with the
+reason why it stays correct after an installation. A new class or attribute fails the test until it
+is reviewed and listed.
 """
 
 import ast
@@ -10,7 +11,7 @@ import re
 from pathlib import Path
 
 BROKER = Path(__file__).parents[3] / "broker"
-# Who is given one of these can read the state.
+# A class whose constructor takes one of these types can read the state.
 SIGHTS = {
     "AppliedState",
     "KeyIndex",
@@ -87,7 +88,7 @@ def _is_container(value):
 
 
 def remembered(class_):
-    """The attributes that a class fills or sets after its beginning; None if it sees no state."""
+    """Return the class's mutable attributes, or None if it cannot read the state."""
     methods = [
         each for each in class_.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)
     ]
@@ -108,7 +109,7 @@ def remembered(class_):
     }
 
 
-def test_whoever_remembers_something_of_the_state_hears_of_a_snapshot():
+def test_every_class_that_caches_state_is_listed():
     found, sources = {}, {}
     for path in sorted(BROKER.rglob("*.py")):
         source = path.read_text()
@@ -124,7 +125,7 @@ def test_whoever_remembers_something_of_the_state_hears_of_a_snapshot():
         assert (why == FORGETS) == (".on_replaced(" in sources[name]), name
 
 
-def test_the_table_would_notice_a_new_one():
+def test_the_scan_detects_a_new_caching_class():
     filled = "class A:\n def __init__(self, rows: RowReader):\n  self._known = {}\n"
     late = "class B:\n def __init__(self, store: StateStore | None):\n  self._a = None\n"
     late += " async def load(self):\n  self._a, b = 1, 2\n"

@@ -1,4 +1,4 @@
-"""When the leadership goes back to the preferred replica, and before a stop."""
+"""Tests for leadership transfer: preferred leader, shutdown and full disk."""
 
 import asyncio
 from types import SimpleNamespace
@@ -15,14 +15,14 @@ def look(preferred, now, *, match=100, commit=100, connected=1):
     return preferred.observe(now, commit_index=commit, progress=progress)
 
 
-def test_it_hands_over_after_the_replica_was_stable_for_the_time():
+def test_leadership_transfers_once_the_preferred_replica_is_stable():
     preferred = PreferredLeader("a-0", 10.0)
     assert [look(preferred, now) for now in (0.0, 5.0, 9.9, 10.0)] == [False, False, False, True]
-    # An attempt that failed is not repeated at once.
+    # A failed transfer is not retried immediately.
     assert not look(preferred, 10.5)
 
 
-def test_an_interruption_begins_the_time_anew():
+def test_a_disconnect_restarts_the_stability_period():
     preferred = PreferredLeader("a-0", 10.0)
     look(preferred, 0.0)
     assert not look(preferred, 6.0, connected=0)
@@ -31,18 +31,18 @@ def test_an_interruption_begins_the_time_anew():
     assert look(preferred, 17.0)
 
 
-def test_under_load_it_must_have_what_was_committed_a_look_ago():
+def test_the_replica_must_reach_the_commit_index_of_the_last_check():
     preferred = PreferredLeader("a-0", 2.0)
     look(preferred, 0.0, match=90, commit=100)
     assert not look(preferred, 1.0, match=190, commit=200)
     assert not look(preferred, 2.0, match=290, commit=300)
     assert look(preferred, 3.0, match=390, commit=400)
     preferred = PreferredLeader("a-0", 2.0)
-    for now in range(5):  # always further behind than that
+    for now in range(5):  # always behind the previous commit index
         assert not look(preferred, float(now), match=100 * now - 1, commit=100 * (now + 1))
 
 
-def test_a_replica_that_does_not_lead_or_knows_no_such_peer_does_nothing():
+def test_no_transfer_starts_without_progress_of_the_preferred_replica():
     preferred = PreferredLeader("a-0", 1.0)
     assert not any(preferred.observe(now, commit_index=5, progress={}) for now in range(5))
 
@@ -66,7 +66,7 @@ class Raft:
         return "other"
 
 
-def test_a_stop_does_not_depend_on_the_hand_over():
+def test_shutdown_does_not_depend_on_a_successful_transfer():
     alone, failing, serving = Raft({}), Raft({"x": {}}, TransferFailedError("no")), Raft({"x": {}})
     for raft in (alone, failing, serving):
         asyncio.run(hand_over(raft))
@@ -74,7 +74,7 @@ def test_a_stop_does_not_depend_on_the_hand_over():
 
 
 def look_for_room(raft, full, rooms):
-    """Lets a leader look a few times; returns whom it asked to lead."""
+    """Run a few disk checks on a leader and return its first two transfer targets."""
 
     async def run():
         async def has_room(peer):
@@ -108,16 +108,16 @@ PEERS = {
         (False, {"a-1": True, "a-2": True}, []),
     ],
 )
-def test_a_leader_without_room_hands_over_to_one_that_has_some(full, rooms, asked):
+def test_a_leader_with_a_full_disk_transfers_to_a_peer_with_space(full, rooms, asked):
     assert look_for_room(Raft(PEERS), full, rooms) == asked
 
 
-def test_the_next_is_asked_when_one_does_not_take_over():
+def test_the_next_peer_is_tried_after_a_failed_transfer():
     raft = Raft(PEERS, TransferFailedError("no"))
     assert look_for_room(raft, True, {"a-1": True, "a-2": True}) == ["a-2", "a-1"]
 
 
-def test_a_leader_needs_room_for_a_new_file_of_the_log():
+def test_a_leader_needs_free_space_for_a_new_log_segment():
     raft = SimpleNamespace(is_log_full=False, full_replicas=[])
     gate = WriteGate(raft, disk_free_min_bytes=100, pending_bytes_max=1)
     assert gate.has_room_to_lead

@@ -1,4 +1,4 @@
-"""Which settings change while the broker runs, and how."""
+"""Tests for settings that can be changed while the broker runs."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def config():
     )
 
 
-def test_everything_changeable_exists_and_takes_its_own_value():
+def test_every_changeable_setting_exists_and_round_trips():
     base = config()
     for name in CHANGEABLE:
         value = base
@@ -41,7 +41,7 @@ def test_everything_changeable_exists_and_takes_its_own_value():
         assert change_config(base, {name: text}) == base
 
 
-def test_what_was_set_here_goes_before_the_groups_and_that_before_the_file():
+def test_replica_settings_override_group_settings_and_the_file():
     live = LiveSettings(config(), Rows(auto_create_topics="false", log_level="ERROR"))
     assert live.current().auto_create_topics is False
     live.set_here({"log_level": "DEBUG"})
@@ -51,7 +51,7 @@ def test_what_was_set_here_goes_before_the_groups_and_that_before_the_file():
     assert live.current().auto_create_groups is True
 
 
-def test_a_stored_value_that_makes_no_sense_is_ignored():
+def test_an_invalid_stored_value_is_ignored():
     live = LiveSettings(config(), Rows(default_queue_count="-5", auto_create_topics="false"))
     assert live.current().default_queue_count == 8
     assert live.current().auto_create_topics is False
@@ -70,31 +70,31 @@ def test_a_stored_value_that_makes_no_sense_is_ignored():
         ({"log_level": ""}, "characters"),
     ],
 )
-def test_bad_changes_are_refused(changes, text):
+def test_invalid_changes_are_rejected(changes, text):
     with pytest.raises(InvalidParameterError, match=text):
         LiveSettings(config(), Rows()).check(changes)
 
 
-def test_scopes():
+def test_a_setting_has_replica_or_group_scope():
     live = LiveSettings(config(), Rows())
     assert live.check({"log_level": "INFO"}) is Scope.REPLICA
     assert live.check({"auto_create_topics": "default"}) is Scope.GROUP
 
 
-def test_properties_as_java_writes_them():
+def test_java_properties_are_parsed():
     text = "#Sun Nov 22\nauto_create_topics=false\n a = b\\:c \n\n"
     assert parse_properties(text) == {"auto_create_topics": "false", "a": "b:c"}
     with pytest.raises(InvalidParameterError):
         parse_properties("nothing")
 
 
-def test_change_config_names_what_is_wrong():
+def test_change_config_names_an_unknown_setting():
     with pytest.raises(ConfigError, match=r"store\.nothing|nothing"):
         change_config(config(), {"store.nothing": "1"})
 
 
 class Changes:
-    """Rows as an entry being applied sees them."""
+    """Fake of the writable rows that a command sees while it is applied."""
 
     def __init__(self):
         self.rows = {}
@@ -109,13 +109,13 @@ class Changes:
         self.rows.pop(key, None)
 
 
-def test_the_command_as_it_stands_in_logs():
+def test_put_settings_matches_the_golden_bytes():
     body = encode_entry(PutSettings([("a", "1"), ("b", "default")]))
     assert body == bytes.fromhex("6001919292a161a13192a162a764656661756c74")
     assert decode_entry(body) == PutSettings([("a", "1"), ("b", "default")])
 
 
-def test_applying_counts_what_changed_and_default_removes():
+def test_apply_counts_changes_and_default_removes_a_setting():
     rows = Changes()
     assert apply_settings(rows, PutSettings([("a", "1"), ("b", "2")])) == 2
     assert apply_settings(rows, PutSettings([("a", "1"), ("b", "default"), ("c", "default")])) == 1

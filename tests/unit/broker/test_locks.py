@@ -1,4 +1,4 @@
-"""The replicated lock table: who may have which queue, by the clock in the commands."""
+"""Tests for replicated queue locks, which expire by the timestamps in the commands."""
 
 import pytest
 
@@ -42,13 +42,13 @@ def test_a_queue_has_one_owner_until_its_lock_expires(machine):
     assert machine.lock("a", 1001 + EXPIRY_MS, T0, T1) == [T0]
 
 
-def test_groups_do_not_know_each_other(machine):
+def test_locks_of_different_consumer_groups_are_independent(machine):
     assert machine.lock("a", 5, T0, group="g") == [T0]
     assert machine.lock("b", 5, T0, group="gg") == [T0]
     assert lock_key("a", "bt", 0) != lock_key("ab", "t", 0)
 
 
-def test_only_the_owner_gives_a_lock_back(machine):
+def test_only_the_owner_can_release_a_lock(machine):
     machine.lock("a", 5, T0, T1)
     assert machine.apply(UnlockQueues("g", "b", [T0, T1])) == [0]
     assert machine.lock("b", 6, T0) == []
@@ -66,20 +66,20 @@ def test_commands_of_one_transaction_see_each_other(machine):
     assert (first, second, third, fourth) == ([T0], [], 1, [T0])
 
 
-def test_a_clock_that_goes_back_ends_no_lock_early(machine):
+def test_a_clock_that_goes_back_expires_no_lock_early(machine):
     machine.lock("a", 1_000_000, T0)
     assert machine.lock("a", 10, T1), "by a leader whose clock is behind"
     assert machine.lock("b", 1_000_000 + EXPIRY_MS - 1, T0, T1) == []
 
 
-def test_locks_of_the_long_gone_are_forgotten(machine):
+def test_long_expired_locks_are_removed(machine):
     for number in range(50):
         machine.lock("a", 5, ("t", number))
     machine.lock("b", 5 + 600_000, ("other", 0))
     assert len(machine.store.rows.scan(LOCKS, b"\x01g")) == 1
 
 
-def test_the_table_survives_a_restart_and_the_clock_goes_on_from_it(tmp_path):
+def test_locks_and_the_lock_clock_survive_a_restart(tmp_path):
     machine = Machine(tmp_path)
     machine.lock("a", 90_000, T0)
     machine.reopen()
@@ -97,7 +97,7 @@ def test_the_table_survives_a_restart_and_the_clock_goes_on_from_it(tmp_path):
     machine.store.close()
 
 
-def test_what_may_be_locked():
+def test_only_existing_local_queues_can_be_locked():
     count = {"t": 2}.get
     asked = [
         ("t", "a", 0),

@@ -1,4 +1,4 @@
-"""Messages of 5.x clients: answered when committed, and stored once however often they come."""
+"""Tests for deduplication on the gRPC fast path, which responds before the apply."""
 
 from types import SimpleNamespace
 
@@ -11,7 +11,7 @@ KEY = "01" + "A" * 16 + "0" * 16
 
 
 class Index:
-    """A key index that holds nothing: nothing is applied."""
+    """An empty key index, as if no entry had been applied."""
 
     def highest_unique_key(self, _topic_id, _beginning, _length):
         return ""
@@ -20,7 +20,7 @@ class Index:
         return []
 
 
-def test_a_message_that_was_answered_and_not_applied_is_not_stored_again():
+def test_a_duplicate_of_a_committed_unapplied_message_is_not_stored():
     heard, left = [], []
 
     async def script(bench):

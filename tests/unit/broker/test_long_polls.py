@@ -1,4 +1,4 @@
-"""The table of waiting pulls: who is woken, who expires, and which limits hold."""
+"""Tests for the table of parked pulls: wake-up, expiry and limits."""
 
 import random
 
@@ -23,7 +23,7 @@ def pull(owner=1, topic_id=1, queue_id=0, offset=0, deadline_ms=1000, request=No
     )
 
 
-def test_arrival_wakes_only_the_queue_and_only_what_lies_below_the_new_end():
+def test_an_arrival_wakes_only_pulls_below_the_new_end_of_its_queue():
     polls = table()
     waiting, ahead, other_queue, other_topic = (
         pull(offset=5),
@@ -40,7 +40,7 @@ def test_arrival_wakes_only_the_queue_and_only_what_lies_below_the_new_end():
     assert len(polls) == 2
 
 
-def test_a_woken_pull_can_be_parked_again_further_on():
+def test_a_woken_pull_can_be_parked_at_a_later_offset():
     polls = table()
     parked = pull(offset=5)
     polls.park(parked)
@@ -51,7 +51,7 @@ def test_a_woken_pull_can_be_parked_again_further_on():
     assert polls.arrived(1, 0, 9) == [parked]
 
 
-def test_parking_twice_is_a_bug():
+def test_parking_twice_raises_invariant_error():
     polls = table()
     parked = pull()
     polls.park(parked)
@@ -70,7 +70,7 @@ def test_expiry_is_never_early_and_at_most_one_bucket_late():
     assert polls.next_deadline_ms() is None
 
 
-def test_next_deadline_skips_what_was_woken():
+def test_next_deadline_skips_woken_pulls():
     polls = table()
     polls.park(pull(offset=0, deadline_ms=100))
     polls.park(pull(offset=9, deadline_ms=5000))
@@ -78,7 +78,7 @@ def test_next_deadline_skips_what_was_woken():
     assert polls.next_deadline_ms() == 5000
 
 
-def test_limits_are_named_and_park_nothing():
+def test_a_pull_over_a_limit_is_rejected_with_the_limits_name():
     polls = table(parked_max=3, per_owner=2)
     polls.park(pull(owner=1))
     polls.park(pull(owner=1))
@@ -90,7 +90,7 @@ def test_limits_are_named_and_park_nothing():
     assert len(polls) == 3
 
 
-def test_lost_connections_and_deleted_topics_leave_nothing():
+def test_pulls_of_lost_connections_and_deleted_topics_are_dropped():
     polls = table()
     mine, topic_two, rest = pull(owner=1), pull(owner=2, topic_id=2), pull(owner=3)
     for each in (mine, topic_two, rest):
@@ -103,7 +103,7 @@ def test_lost_connections_and_deleted_topics_leave_nothing():
     assert (statistics.parked_count, statistics.queue_count, statistics.owner_count) == (0, 0, 0)
 
 
-def test_waking_and_parking_again_and_again_keeps_the_table_small():
+def test_repeated_parking_and_waking_keeps_the_table_small():
     """A woken pull must not leave its deadline behind."""
     polls = table()
     for number in range(10_000):

@@ -1,4 +1,4 @@
-"""The maintenance thread: results, errors, and what is done while it works."""
+"""Tests for the maintenance thread: results, errors and the periodic callback."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from broker.disk.maintenance_thread import MaintenanceThread
 from tests.support.waiting import DEADLINE_S
 
 
-def test_the_loop_does_something_while_the_thread_works() -> None:
+def test_the_callback_runs_on_the_loop_while_the_thread_works() -> None:
     looks: list[str] = []
     enough = threading.Event()
 
@@ -31,7 +31,7 @@ def test_the_loop_does_something_while_the_thread_works() -> None:
     assert set(looks) == {threading.current_thread().name}
 
 
-def test_an_error_of_the_work_is_raised() -> None:
+def test_an_exception_in_the_job_reaches_the_caller() -> None:
     def fail() -> None:
         raise ZeroDivisionError
 

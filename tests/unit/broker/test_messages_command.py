@@ -1,4 +1,4 @@
-"""The MESSAGES command: where its messages say they are, and what is packed beside them."""
+"""Tests for the MESSAGES command: message offsets, index records and malformed input."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def offsets_from(start: int) -> object:
     return take
 
 
-def test_messages_say_where_they_are() -> None:
+def test_stored_messages_contain_their_offsets() -> None:
     first = Part(1, [message(b"a", tag=-7), message(b"bb" * 700, v6=True)])
     second = Part(1, [message(b"c")])
     third = Part(1, [message(b"d", tag=9)])
@@ -91,7 +91,7 @@ def test_messages_say_where_they_are() -> None:
         assert stored_store_timestamp(bytes(raw)) == NOW
 
 
-def test_key_records_are_those_of_the_store() -> None:
+def test_key_records_use_the_stores_format() -> None:
     long = b"L" * 100
     part = Part(
         3, [message(b"a", unique=b"u1", words=(b"k", b"", b"k", long)), message(b"b", unique=b"u0")]
@@ -126,7 +126,7 @@ def test_size_is_known_before_encoding(unique: bytes) -> None:
     assert len(builder.encode(0, NOW, offsets_from(0))) == part.command_bytes
 
 
-def test_nothing_to_append_and_torn_messages_are_broken_invariants() -> None:
+def test_empty_parts_and_torn_messages_raise_invariant_error() -> None:
     with pytest.raises(InvariantError):
         Part(1, [])
     with pytest.raises(InvariantError):
@@ -140,7 +140,7 @@ def sample() -> bytearray:
 
 
 @pytest.mark.parametrize("cut", [1, 10, HEAD.size, 60, 200])
-def test_torn_commands_are_broken_invariants(cut: int) -> None:
+def test_torn_commands_raise_invariant_error(cut: int) -> None:
     body = sample()
     with pytest.raises(InvariantError, match="malformed"):
         decode_messages(body[:-cut])
@@ -149,8 +149,8 @@ def test_torn_commands_are_broken_invariants(cut: int) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 1, 7, 11, 15, 24 + 15, 24 + 19, 64 + 7, 104 + 7, 104 + 11])
-def test_wrong_numbers_are_broken_invariants(at: int) -> None:
-    """Head, first queue offset, run counts, the first and the last unit."""
+def test_corrupt_fields_raise_invariant_error(at: int) -> None:
+    """Corrupt the header, first queue offset, run counts, and first and last unit."""
     body = sample()
     body[at] ^= 0x01 if at != 1 else 0x02
     with pytest.raises(InvariantError, match="malformed"):
@@ -159,20 +159,20 @@ def test_wrong_numbers_are_broken_invariants(at: int) -> None:
 
 @pytest.mark.parametrize("value", [0, 0xFFFF_FFFF])
 @pytest.mark.parametrize("at", [4, 8, 12])
-def test_absurd_counts_take_no_memory(at: int, value: int) -> None:
+def test_absurd_counts_are_rejected_without_allocating(at: int, value: int) -> None:
     body = sample()
     body[at : at + 4] = value.to_bytes(4, "big")
     with pytest.raises(InvariantError, match="malformed"):
         decode_messages(body)
 
 
-def test_limits_that_make_no_sense_are_a_broken_invariant() -> None:
+def test_invalid_producer_limits_raise_invariant_error() -> None:
     view = memoryview(SENDS_HEAD.pack(1, 0, 0, 0, 0) + bytes(SEND.size))
     with pytest.raises(InvariantError, match="malformed"):
         messages_command._decode_sends(view, 0)
 
 
-def test_bytes_are_golden() -> None:
+def test_encoding_matches_the_golden_bytes() -> None:
     stored = bytes(range(91))
     part = Part(1, [EncodedMessage(stored, 5, b"U", (b"k",))])
     body = build((1, 2, part)).encode(1000, 0x0102030405060708, offsets_from(0))

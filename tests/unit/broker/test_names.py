@@ -1,4 +1,4 @@
-"""What topic and group names mean."""
+"""Tests for the names of system topics, retry topics and system consumer groups."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def topics(**changes):
     return {topic.name: topic for topic in names.system_topics(**settings)}
 
 
-def test_a_new_group_has_the_topics_that_clients_expect():
+def test_a_new_broker_group_has_the_topics_that_clients_expect():
     found = topics()
     assert set(found) == {
         "SELF_TEST_TOPIC",
@@ -54,7 +54,7 @@ def test_equal_cluster_and_broker_names_make_one_topic():
         ("%RETRY%g", False),
     ],
 )
-def test_system_topics_are_told_from_users_topics(name, expected):
+def test_system_topics_are_distinguished_from_user_topics(name, expected):
     assert names.is_system_topic(name, cluster_name="C", broker_name="b") is expected
 
 
@@ -66,7 +66,7 @@ def test_every_system_topic_is_listed_and_reserved():
         assert names.is_system_topic(name, cluster_name="C", broker_name="b")
 
 
-def test_retry_topics_and_their_groups():
+def test_retry_and_dead_letter_topic_names_are_recognized():
     assert names.retry_topic("g") == "%RETRY%g"
     assert names.group_of_retry_topic("%RETRY%g") == "g"
     assert names.group_of_retry_topic("g") is None
@@ -75,7 +75,7 @@ def test_retry_topics_and_their_groups():
     assert not names.is_dead_letter_topic("g")
 
 
-def test_built_in_groups():
+def test_system_consumer_groups_are_recognized():
     assert names.is_system_group("TOOLS_CONSUMER")
     assert names.is_system_group("CID_RMQ_SYS_TRANS")
     assert not names.is_system_group("billing")

@@ -1,4 +1,4 @@
-"""Gathering consumer offsets into one entry."""
+"""Tests for batching consumer offset commits into one log entry."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 
 class ScriptedRaft:
-    """Takes proposals and answers them when told."""
+    """Fake Raft node that records proposals for the test to complete."""
 
     is_serving = True
     leader_id = None
@@ -42,7 +42,7 @@ def commits_for(raft, gather_ms=5):
     return OffsetCommits(raft, gate, gather_ms=gather_ms)
 
 
-def test_what_gathers_becomes_one_entry_and_the_last_offset_counts():
+def test_commits_share_an_entry_and_the_last_offset_wins():
     async def run():
         raft, answers = ScriptedRaft(), []
         commits = commits_for(raft)
@@ -60,7 +60,7 @@ def test_what_gathers_becomes_one_entry_and_the_last_offset_counts():
     asyncio.run(run())
 
 
-def test_what_is_under_way_is_known_until_its_entry_is_applied():
+def test_an_offset_in_flight_is_visible_until_its_entry_is_applied():
     async def run():
         raft = ScriptedRaft()
         commits = commits_for(raft)
@@ -69,7 +69,7 @@ def test_what_is_under_way_is_known_until_its_entry_is_applied():
             return commits.under_way("g", "t", 0)
 
         assert under_way() is None
-        for offset in (20, 5, 20):  # somebody went back, and came again
+        for offset in (20, 5, 20):  # the consumer rewinds and catches up
             commits.add("g", "t", 0, offset)
             assert under_way() == offset
             commits.flush()
@@ -84,7 +84,7 @@ def test_what_is_under_way_is_known_until_its_entry_is_applied():
     asyncio.run(run())
 
 
-def test_a_full_gathering_does_not_wait():
+def test_a_full_batch_is_proposed_immediately():
     async def run():
         raft = ScriptedRaft()
         commits = commits_for(raft, gather_ms=60_000)
@@ -96,7 +96,7 @@ def test_a_full_gathering_does_not_wait():
     asyncio.run(run())
 
 
-def test_errors_reach_everybody_who_waits():
+def test_an_error_reaches_every_waiter():
     async def run():
         raft, answers = ScriptedRaft(), []
         commits = commits_for(raft)
@@ -115,7 +115,7 @@ def test_errors_reach_everybody_who_waits():
     asyncio.run(run())
 
 
-def test_a_closed_gate_refuses_at_once():
+def test_a_closed_write_gate_rejects_commits_immediately():
     async def run():
         raft = ScriptedRaft()
         commits = commits_for(raft)
@@ -131,7 +131,7 @@ def test_a_closed_gate_refuses_at_once():
     asyncio.run(run())
 
 
-def test_how_many_may_wait_is_bounded(monkeypatch):
+def test_the_number_of_waiters_is_bounded(monkeypatch):
     monkeypatch.setattr(offset_commits, "WAITERS_MAX", 2)
 
     async def run():

@@ -1,4 +1,4 @@
-"""Pending resets as replicated state, and who is told to move."""
+"""Tests for replicated offset resets, which stay pending until a consumer follows."""
 
 import pytest
 
@@ -44,19 +44,19 @@ def test_a_reset_sets_the_offset_and_is_pending_until_followed(machine):
     assert pending(machine).target(KEY) is None
 
 
-def test_before_the_third_release_a_commit_under_way_was_stored(tmp_path):
+def test_at_the_second_release_level_a_commit_overwrites_a_reset(tmp_path):
     machine = Machine(tmp_path, level=Level.SECOND_RELEASE)
     machine.apply(encode_put_topic(TopicConfig(name="t")), ResetOffsets("g", "t", [(0, 5)]))
     assert machine.apply(encode_commit_offsets([("g", "t", 0, 99)])) == [1]
     machine.store.close()
 
 
-def test_without_the_topic_nothing_happens(machine):
+def test_a_reset_of_an_unknown_topic_has_no_effect(machine):
     assert machine.apply(ResetOffsets("g", "absent", [(0, 5)])) == [0]
     assert machine.store.rows.scan(OFFSET_RESETS, b"") == []
 
 
-def test_what_is_deleted_takes_its_resets_with_it(machine):
+def test_deleting_a_group_or_topic_removes_its_resets(machine):
     machine.apply(encode_put_topic(TopicConfig(name="u")))
     for group in ("g", "gg"):
         for topic in ("t", "u"):
@@ -70,7 +70,7 @@ def test_what_is_deleted_takes_its_resets_with_it(machine):
     assert (found.target(("gg", 1, 0)), found.target(("gg", 2, 0))) == (None, 5)
 
 
-def test_restart_keeps_them(machine):
+def test_pending_resets_survive_a_restart(machine):
     machine.apply(ResetOffsets("g", "t", [(0, 5)]))
     digest = machine.store.digest()
     machine.reopen()
@@ -78,7 +78,7 @@ def test_restart_keeps_them(machine):
     assert machine.store.digest() == digest
 
 
-def test_who_has_come_is_not_told_again_while_the_log_hears_of_it(machine):
+def test_a_followed_reset_is_hidden_while_its_proposal_is_in_flight(machine):
     machine.apply(ResetOffsets("g", "t", [(0, 5)]))
     asked = []
     found = PendingResets(machine.store.rows, lambda key, offset: asked.append((key, offset)))

@@ -1,4 +1,4 @@
-"""Acknowledgements that gather while others are on their way."""
+"""Tests for batching pop acknowledgements while earlier entries are in flight."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 class Raft:
-    """Answers when the test says so."""
+    """Fake Raft node that completes proposals on demand."""
 
     term = applied_index = last_index = 1
 
@@ -47,8 +47,8 @@ def ack_of(start: int, count: int = 1) -> Ack:
     return Ack("g", "t", 0, RunKey(start, 1), pack_bits((1 << count) - 1))
 
 
-def test_the_work_for_each_does_not_grow_with_how_many_there_are() -> None:
-    """Tens of thousands under way once cost seconds in one turn: no heartbeat left meanwhile."""
+def test_the_cost_per_ack_does_not_grow_with_the_number_of_acks() -> None:
+    """Tens of thousands of pending acks must not block the loop and delay heartbeats."""
 
     async def main() -> None:
         raft = Raft()
@@ -68,7 +68,7 @@ def test_the_work_for_each_does_not_grow_with_how_many_there_are() -> None:
     asyncio.run(main())
 
 
-def test_how_many_messages_are_under_way_is_bounded() -> None:
+def test_the_number_of_messages_with_pending_acks_is_bounded() -> None:
     async def main() -> None:
         raft = Raft()
         under_way = UnderWay(raft, raft)
@@ -87,7 +87,7 @@ def test_how_many_messages_are_under_way_is_bounded() -> None:
     asyncio.run(main())
 
 
-def test_everybody_hears_of_a_refused_entry_and_nothing_stays_under_way() -> None:
+def test_a_rejected_entry_fails_every_ack_and_leaves_none_pending() -> None:
     class Refusing(Raft):
         def propose(self, command: bytes, callback: Callable[[Any, Any], None]) -> None:
             raise NotLeaderError(None, 2)
@@ -106,7 +106,7 @@ def test_everybody_hears_of_a_refused_entry_and_nothing_stays_under_way() -> Non
     asyncio.run(main())
 
 
-def test_what_arrives_while_entries_are_on_their_way_waits_for_the_next() -> None:
+def test_acks_wait_while_the_in_flight_window_is_full() -> None:
     async def main() -> None:
         raft = Raft()
         acks = PopAcks(raft, Gate(), UnderWay(raft, raft))  # type: ignore[arg-type]
@@ -121,7 +121,7 @@ def test_what_arrives_while_entries_are_on_their_way_waits_for_the_next() -> Non
     asyncio.run(main())
 
 
-def test_patient_ones_share_an_entry_and_leave_with_the_first_that_is_not() -> None:
+def test_lingering_acks_are_proposed_with_the_first_urgent_ack() -> None:
     async def main() -> None:
         raft = Raft()
         acks = PopAcks(raft, Gate(), UnderWay(raft, raft))  # type: ignore[arg-type]

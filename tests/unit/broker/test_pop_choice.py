@@ -1,4 +1,4 @@
-"""What a pop takes of a queue."""
+"""Tests for selecting the messages that a pop takes from a queue."""
 
 from broker.pop import selection as pop_choice
 from broker.pop.request_state import is_worth
@@ -26,7 +26,7 @@ def test_new_messages_come_in_order_and_up_to_the_limits(tmp_path):
     assert len(state.choose(count_max=1000).messages) == 97
 
 
-def test_what_is_out_comes_again_before_what_is_new(tmp_path):
+def test_redeliveries_come_before_new_messages(tmp_path):
     state = State(tmp_path, 10)
     state.pop(count_max=2)
     state.pop(now_ms=50, count_max=2)
@@ -41,7 +41,7 @@ def test_what_is_out_comes_again_before_what_is_new(tmp_path):
     assert earlier(state.choose(300)) == [3, 3, 2, 2, 1, 1, 1, 0, 0, 0]
 
 
-def test_among_older_programs_only_those_given_out_as_often_go_together(tmp_path):
+def test_at_level_0_a_pop_does_not_mix_delivery_counts(tmp_path):
     state = State(tmp_path, 10, level=0)
     state.pop(count_max=2)
     state.pop(now_ms=50, count_max=2)
@@ -54,7 +54,7 @@ def test_among_older_programs_only_those_given_out_as_often_go_together(tmp_path
     assert len(set(earlier(mixed))) == 1 and earlier(mixed)[0] in (1, 2)
 
 
-def test_what_comes_again_from_far_behind_comes_alone(tmp_path):
+def test_a_redelivery_far_behind_the_cursor_is_delivered_alone(tmp_path):
     state = State(tmp_path, 5000)
     state.pop(count_max=1)
     for _ in range(9):
@@ -63,7 +63,7 @@ def test_what_comes_again_from_far_behind_comes_alone(tmp_path):
     assert offsets(state.choose(100)) == [0]
 
 
-def test_a_filter_skips_and_its_skipping_is_kept(tmp_path):
+def test_the_cursor_advances_past_filtered_messages(tmp_path):
     state = State(tmp_path, 30)
     choice, _ = state.pop(codes=frozenset({2}), count_max=4)
     assert offsets(choice) == [2, 5, 8, 11] and choice.part.stop == 14
@@ -79,7 +79,7 @@ def test_a_run_covers_a_bounded_range(tmp_path):
     assert choice.messages[-1].offset < 1024
 
 
-def test_what_is_gone_or_no_longer_wanted_is_dropped(tmp_path):
+def test_trimmed_or_filtered_messages_are_not_redelivered(tmp_path):
     state = State(tmp_path, 10)
     state.pop(count_max=6)
     state.bounds = (2, 10)
@@ -89,7 +89,7 @@ def test_what_is_gone_or_no_longer_wanted_is_dropped(tmp_path):
     assert not state.choose(150).messages
 
 
-def test_a_group_that_was_moved_begins_there(tmp_path):
+def test_a_pop_starts_at_a_newly_committed_offset(tmp_path):
     state = State(tmp_path, 10)
     state.pop(count_max=4)
     for offset, expected in ((7, [7, 8, 9]), (1, list(range(1, 10))), (99, [])):
@@ -97,7 +97,7 @@ def test_a_group_that_was_moved_begins_there(tmp_path):
         assert offsets(state.choose(0)) == expected
 
 
-def test_order_blocks_and_an_attempt_repeats(tmp_path):
+def test_an_ordered_pop_blocks_the_queue_except_for_the_same_attempt(tmp_path):
     state = State(tmp_path, 10)
     _, key = state.pop(order=True, attempt_id="", count_max=3)
     assert not state.choose(50, order=True).messages
@@ -113,21 +113,21 @@ def test_order_blocks_and_an_attempt_repeats(tmp_path):
     assert offsets(again) == [2, 3] and earlier(again) == [2, 0]
 
 
-def test_among_older_programs_each_attempt_counts(tmp_path):
+def test_at_level_0_a_retried_attempt_counts_as_a_delivery(tmp_path):
     state = State(tmp_path, 10, level=0)
     state.pop(order=True, attempt_id="a", count_max=1)
     again, _ = state.pop(50, order=True, attempt_id="a")
     assert offsets(again) == [0] and earlier(again) == [1]
 
 
-def test_in_order_what_is_done_with_does_not_stop_what_lies_behind(tmp_path):
+def test_a_filtered_redelivery_does_not_block_an_ordered_queue(tmp_path):
     state = State(tmp_path, 5)
     state.pop(order=True, count_max=1)
     choice = state.choose(100, order=True, codes=frozenset({1}))
     assert offsets(choice) == [1, 4]
 
 
-def test_the_dead_are_named_and_not_given_out(tmp_path):
+def test_messages_at_the_delivery_limit_are_reported_not_delivered(tmp_path):
     state = State(tmp_path, 3)
     state.pop(count_max=2)
     choice = state.choose(100, deliveries_max=lambda at, _size: 1 if at == 0 else None)
@@ -135,7 +135,7 @@ def test_the_dead_are_named_and_not_given_out(tmp_path):
     assert [(dead.offset, dead.deliveries) for dead in choice.dead] == [(0, 1)]
 
 
-def test_thousands_of_messages_that_are_kept_longer_do_not_stop_what_is_new(tmp_path):
+def test_thousands_of_extended_leases_do_not_block_new_messages(tmp_path):
     state = State(tmp_path, 3000)
     for _ in range(10):
         choice, key = state.pop(count_max=256)
@@ -144,7 +144,7 @@ def test_thousands_of_messages_that_are_kept_longer_do_not_stop_what_is_new(tmp_
     assert offsets(state.choose(50, count_max=2)) == [2560, 2561]
 
 
-def test_too_much_out_stops_what_is_new(tmp_path, monkeypatch):
+def test_too_many_unacked_runs_block_new_messages(tmp_path, monkeypatch):
     monkeypatch.setattr(pop_choice, "RUNS_MAX", 2)
     state = State(tmp_path, 10)
     state.pop(count_max=1)
@@ -161,7 +161,7 @@ def test_the_cost_does_not_depend_on_the_backlog(tmp_path):
     assert state.read_max == 16
 
 
-def test_in_order_nothing_passes_what_is_out_or_dead(tmp_path):
+def test_an_ordered_pop_never_passes_a_leased_or_dead_message(tmp_path):
     state = State(tmp_path, 5)
     _, key = state.pop(order=True, count_max=3)
     longer = Change("g", "t", 0, key, 0, 500)
@@ -172,7 +172,7 @@ def test_in_order_nothing_passes_what_is_out_or_dead(tmp_path):
     assert not dead.messages and [entry.offset for entry in dead.dead] == [0]
 
 
-def test_in_order_what_came_again_alone_still_comes_first(tmp_path):
+def test_a_partial_redelivery_keeps_the_order(tmp_path):
     state = State(tmp_path, 5)
     state.pop(order=True, count_max=3)
     again, _ = state.pop(100, order=True, count_max=1)
@@ -181,7 +181,7 @@ def test_in_order_what_came_again_alone_still_comes_first(tmp_path):
     assert offsets(state.choose(200, order=True)) == [0, 1, 2, 3, 4]
 
 
-def test_a_look_that_ends_early_is_noted_so_that_the_next_one_gets_further(tmp_path, monkeypatch):
+def test_an_unfinished_scan_advances_the_cursor(tmp_path, monkeypatch):
     monkeypatch.setattr(pop_choice, "UNITS_SCANNED_MAX", 6)
     state = State(tmp_path, 10)
     state.pop(count_max=1)
@@ -191,7 +191,7 @@ def test_a_look_that_ends_early_is_noted_so_that_the_next_one_gets_further(tmp_p
     assert choice.part.stop == 7
 
 
-def test_a_deleted_group_leaves_nothing_of_what_it_popped(tmp_path):
+def test_deleting_a_group_removes_its_pop_state(tmp_path):
     def rows():
         return list(state.rows.scan(POP, b"", limit=100))
 

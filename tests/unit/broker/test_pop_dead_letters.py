@@ -1,4 +1,4 @@
-"""What became of a dead letter on its way to a majority."""
+"""Tests for dead-lettering popped messages when the append fails or times out."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PLACE = ("g", "t", 0, 7)
 
 
 class Letters(PopDeadLetters):
-    """Storing ends when the test says so."""
+    """`PopDeadLetters` whose appends complete on demand."""
 
     def __init__(self) -> None:
         self.asked: list[Callable[[DLedgerError | None], None]] = []
@@ -51,24 +51,24 @@ class Letters(PopDeadLetters):
         self.log.last_index += 1
 
     def ask(self, offset: int = 7) -> int:
-        """Asks for a burial; returns how many have been begun until now."""
+        """Request dead-lettering and return the number of appends started so far."""
         self.bury("g", "t", 0, Dead(RunKey(offset, 1), offset, 100 * offset, 100, 17))
         return len(self.asked)
 
 
-def test_after_an_unknown_outcome_it_is_tried_again_when_that_is_known() -> None:
+def test_an_unknown_outcome_is_retried_only_after_it_is_resolved() -> None:
     letters = Letters()
     assert letters.ask() == 1
     assert letters.ask() == 1
-    letters.log.last_index = 20  # others went on
+    letters.log.last_index = 20  # other entries were appended
     letters.asked[0](CommitTimeoutError("nobody answers"))
-    for applied in (10, 11, 19):  # it may be any of these
+    for applied in (10, 11, 19):  # the dead letter may be in any entry up to 20
         letters.raft.applied_index = applied
         assert letters.is_under_way(PLACE)
         assert letters.ask() == 1
     letters.raft.applied_index = 20
     assert not letters.is_under_way(PLACE)
-    # Whoever pops sees that it was not stored after all, in the same term.
+    # A later pop in the same term finds that the dead letter was not stored.
     assert letters.ask() == 2
     assert letters.is_under_way(PLACE)
     letters.asked[1](None)
@@ -76,7 +76,7 @@ def test_after_an_unknown_outcome_it_is_tried_again_when_that_is_known() -> None
     assert not letters.is_under_way(PLACE)
 
 
-def test_what_cannot_be_buried_is_put_off_behind_what_comes_again() -> None:
+def test_a_failed_dead_letter_is_postponed() -> None:
     letters = Letters()
     assert letters.ask() == 1
     letters.asked[0](FlowControlError("too much"))
@@ -86,7 +86,7 @@ def test_what_cannot_be_buried_is_put_off_behind_what_comes_again() -> None:
     assert letters.ask() == 2
 
 
-def test_what_somebody_keeps_or_acknowledges_is_not_buried() -> None:
+def test_a_message_with_a_pending_ack_or_renewal_is_not_dead_lettered() -> None:
     letters = Letters()
     letters.kept.begin([PLACE])
     assert letters.ask() == 0
@@ -97,7 +97,7 @@ def test_what_somebody_keeps_or_acknowledges_is_not_buried() -> None:
     assert letters.ask() == 1
 
 
-def test_unknown_outcomes_do_not_take_all_places_for_the_rest_of_a_term(monkeypatch: Any) -> None:
+def test_resolved_unknown_outcomes_free_their_in_flight_slots(monkeypatch: Any) -> None:
     monkeypatch.setattr(dead_letters, "UNDER_WAY_MAX", 3)
     letters = Letters()
     for offset in range(3):
@@ -111,7 +111,7 @@ def test_unknown_outcomes_do_not_take_all_places_for_the_rest_of_a_term(monkeypa
     assert letters.is_under_way(("g", "t", 0, 2)), "no answer yet"
 
 
-def test_what_is_refused_at_once_is_put_off_too(monkeypatch: Any) -> None:
+def test_an_immediately_rejected_dead_letter_is_postponed(monkeypatch: Any) -> None:
     def refuse(*_: Any) -> None:
         raise FlowControlError("too much")
 
@@ -124,7 +124,7 @@ def test_what_is_refused_at_once_is_put_off_too(monkeypatch: Any) -> None:
     assert not any(letters.is_under_way(("g", "t", 0, offset)) for offset in (1, 2))
 
 
-def test_a_full_disk_takes_no_word_of_what_is_put_off(monkeypatch: Any) -> None:
+def test_no_postponement_is_proposed_while_the_disk_is_full(monkeypatch: Any) -> None:
     def full() -> None:
         raise DiskFullError("no room for writes")
 
@@ -136,7 +136,7 @@ def test_a_full_disk_takes_no_word_of_what_is_put_off(monkeypatch: Any) -> None:
     assert not letters.is_under_way(PLACE)
 
 
-def test_nothing_is_stored_while_the_topic_of_dead_letters_cannot_be_made(monkeypatch: Any) -> None:
+def test_nothing_is_stored_if_the_dead_letter_topic_cannot_be_created(monkeypatch: Any) -> None:
     letters, refusal = Letters(), FlowControlError("too many topics")
     monkeypatch.setattr(letters._catalog, "ensure_topic", lambda _, made: made(None, refusal))
     assert letters.ask() == 0

@@ -1,4 +1,4 @@
-"""What a leader makes of the reports about living consumers."""
+"""Tests for how the leader renews and ends pop leases from consumer liveness reports."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.virtual_loop import LoopClock, run_virtual
 
 
 class Leader:
-    """A leader whose entries are applied at once, and one message that is out."""
+    """A leader that applies its entries immediately and has one unacked message."""
 
     def __init__(self, path: Path, level: int) -> None:
         self.machine = Machine(path, level)
@@ -78,7 +78,7 @@ def play(path: Path, scenario: Callable[[Leader], Coroutine[Any, Any, None]], le
     run_virtual(run())
 
 
-def test_who_is_silent_for_long_loses_what_it_holds(tmp_path: Path) -> None:
+def test_a_silent_consumer_loses_its_leases(tmp_path: Path) -> None:
     async def scenario(leader: Leader) -> None:
         leader.take(living=[Living("a", [leader.run])])
         assert leader.visible_in_ms() > 10_000_000
@@ -94,7 +94,7 @@ def test_who_is_silent_for_long_loses_what_it_holds(tmp_path: Path) -> None:
     play(tmp_path, scenario, Level.SECOND_RELEASE)
 
 
-def test_who_went_over_to_another_replica_is_not_gone(tmp_path: Path) -> None:
+def test_a_consumer_that_moves_to_another_replica_keeps_its_leases(tmp_path: Path) -> None:
     async def scenario(leader: Leader) -> None:
         leader.take(living=[Living("a", [leader.run])])
         leader.take(replica="r2", living=[Living("a")])
@@ -106,12 +106,12 @@ def test_who_went_over_to_another_replica_is_not_gone(tmp_path: Path) -> None:
     play(tmp_path, scenario, Level.SECOND_RELEASE)
 
 
-def test_a_consumer_gets_time_to_speak_after_nobody_has_led(tmp_path: Path) -> None:
+def test_a_consumer_gets_a_grace_period_after_a_leaderless_interval(tmp_path: Path) -> None:
     async def scenario(leader: Leader) -> None:
         leader.take(living=[Living("a", [leader.run])])
         leader.holds.on_stopped_serving()
         await asyncio.sleep(600)
-        for _ in range(3):  # once, however many leaders there are
+        for _ in range(3):  # a new leader does not restart the grace period
             leader.holds = leader.new_replica()
             leader.holds.on_serving(2)
             assert leader.shown == []
@@ -125,7 +125,7 @@ def test_a_consumer_gets_time_to_speak_after_nobody_has_led(tmp_path: Path) -> N
     play(tmp_path, scenario, Level.SECOND_RELEASE)
 
 
-def test_with_an_older_replica_in_the_group_messages_come_again_when_their_time_is_over(
+def test_leases_are_not_renewed_at_the_first_release_level(
     tmp_path: Path,
 ) -> None:
     async def scenario(leader: Leader) -> None:

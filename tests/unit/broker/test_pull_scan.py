@@ -1,4 +1,4 @@
-"""Choosing messages from ConsumeQueue units."""
+"""Tests for selecting the messages of a pull from ConsumeQueue units."""
 
 import random
 from struct import Struct
@@ -12,7 +12,7 @@ def pack(*units):
     return b"".join(UNIT.pack(*unit) for unit in units)
 
 
-def test_neighbours_become_one_slice():
+def test_adjacent_messages_become_one_slice():
     selection = Selection(10, count_max=10, size_bytes_max=1000)
     selection.add(pack((100, 10, 0), (110, 5, 0), (200, 7, 0)), None)
     assert selection.slices == [(100, 15), (200, 7)]
@@ -20,39 +20,39 @@ def test_neighbours_become_one_slice():
     assert not selection.is_full
 
 
-def test_slices_go_on_across_calls():
+def test_a_slice_continues_across_calls():
     selection = Selection(0, count_max=10, size_bytes_max=1000)
     selection.add(pack((100, 10, 0)), None)
     selection.add(pack((110, 10, 0)), None)
     assert selection.slices == [(100, 20)]
 
 
-def test_what_does_not_pass_moves_on_and_parts_neighbours():
+def test_a_filtered_message_advances_the_offset_and_splits_the_slice():
     selection = Selection(0, count_max=10, size_bytes_max=1000)
     selection.add(pack((100, 10, 1), (110, 10, 2), (120, 10, -1)), frozenset({1, -1}))
     assert selection.slices == [(100, 10), (120, 10)]
     assert selection.next_offset == 3
 
 
-def test_the_count_is_a_limit():
+def test_the_selection_stops_at_the_count_limit():
     selection = Selection(0, count_max=2, size_bytes_max=1000)
     selection.add(pack((0, 1, 0), (1, 1, 0), (2, 1, 0)), None)
     assert (selection.count, selection.next_offset, selection.is_full) == (2, 2, True)
 
 
-def test_the_size_is_a_limit_but_one_message_always_comes():
+def test_the_size_limit_always_allows_one_message():
     selection = Selection(0, count_max=9, size_bytes_max=5)
     selection.add(pack((0, 100, 0), (100, 1, 0)), None)
     assert (selection.count, selection.next_offset, selection.is_full) == (1, 1, True)
 
 
-def test_nothing_that_passes_is_an_empty_selection():
+def test_the_selection_is_empty_if_no_message_matches():
     selection = Selection(5, count_max=9, size_bytes_max=5)
     selection.add(pack((0, 100, 3)), frozenset({4}))
     assert (selection.slices, selection.count, selection.next_offset) == ([], 0, 6)
 
 
-def test_any_split_of_the_units_gives_the_same():
+def test_any_split_of_the_units_gives_the_same_selection():
     rng = random.Random(7)
     for seed in range(200):
         position, units = 0, []

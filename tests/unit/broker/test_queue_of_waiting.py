@@ -1,4 +1,4 @@
-"""Who waits for a leader tries again in an order that leaves the loop to others."""
+"""Tests for requests that wait for a leader and resume without blocking the loop."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 
 async def waiting(queue, count):
-    """So many who wait; returns the list of those whose turn has come."""
+    """Start `count` waiters. Return a live list of resumed waiters, and the tasks."""
     gone = []
 
     async def wait(number):
@@ -23,7 +23,7 @@ async def waiting(queue, count):
     return gone, tasks
 
 
-async def test_a_few_try_first_and_all_others_follow_in_portions():
+async def test_a_few_waiters_resume_first_and_the_rest_follow_in_batches():
     queue = QueueOfWaiting()
     gone, tasks = await waiting(queue, 1000)
     queue.let_first_try()
@@ -38,7 +38,7 @@ async def test_a_few_try_first_and_all_others_follow_in_portions():
     await asyncio.gather(*tasks)
 
 
-async def test_who_comes_while_others_follow_is_not_forgotten():
+async def test_a_waiter_that_arrives_during_a_release_is_also_resumed():
     queue = QueueOfWaiting()
     first, tasks = await waiting(queue, 10 * PER_TURN)
     queue.let_all_follow()
@@ -47,21 +47,21 @@ async def test_who_comes_while_others_follow_is_not_forgotten():
     await asyncio.sleep(0)
     assert len(queue) > left - 2 * PER_TURN
     queue.let_all_follow()
-    for _ in range(20):  # turns, and no pause
+    for _ in range(20):  # loop iterations only; no time passes
         await asyncio.sleep(0)
     assert len(queue) == 0
     await asyncio.gather(*tasks, *late)
     assert len(first) == 10 * PER_TURN
 
 
-async def test_without_any_event_a_few_try_after_each_pause():
+async def test_a_few_waiters_resume_after_each_pause_without_an_event():
     queue = QueueOfWaiting()
     gone, tasks = await waiting(queue, 3 * FIRST)
     await asyncio.gather(*tasks)
     assert gone == list(range(3 * FIRST))
 
 
-async def test_nobody_waits_longer_than_wanted_or_after_a_cancellation():
+async def test_a_waiter_is_removed_on_timeout_or_cancellation():
     queue = QueueOfWaiting()
     await queue.wait(0.01)
     task = asyncio.ensure_future(queue.wait(60.0))

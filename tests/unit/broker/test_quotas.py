@@ -1,4 +1,4 @@
-"""Buckets of messages and bytes."""
+"""Tests for the token buckets that enforce message and byte quotas."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def test_without_quota_everything_passes():
         quotas.send(TopicConfig(name="t"), 10_000, 10**9, 0.0)
 
 
-def test_a_second_holds_what_the_quota_says_and_refills():
+def test_a_bucket_allows_one_second_of_quota_and_refills():
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes={MESSAGES: "10"})
     for _ in range(10):
@@ -35,7 +35,7 @@ def test_a_second_holds_what_the_quota_says_and_refills():
     assert quotas.refused == 3
 
 
-def test_what_is_larger_than_the_quota_passes_and_is_paid_for():
+def test_a_send_larger_than_the_quota_passes_and_delays_later_sends():
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes={BYTES: "1000"})
     quotas.send(topic, 1, 5000, 0.0)
@@ -44,7 +44,7 @@ def test_what_is_larger_than_the_quota_passes_and_is_paid_for():
     quotas.send(topic, 1, 1, 4.1)
 
 
-def test_a_refused_send_takes_nothing():
+def test_a_rejected_send_uses_no_quota():
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes={MESSAGES: "1", BYTES: "1000"})
     quotas.send(topic, 1, 500, 0.0)
@@ -54,13 +54,13 @@ def test_a_refused_send_takes_nothing():
     quotas.send(topic, 1, 500, 1.1)
 
 
-def test_a_changed_quota_holds_at_once():
+def test_a_changed_quota_takes_effect_immediately():
     quotas = Quotas()
     quotas.send(TopicConfig(name="t", attributes={MESSAGES: "1"}), 5, 1, 0.0)
     quotas.send(TopicConfig(name="t", attributes={MESSAGES: "100"}), 50, 1, 0.0)
 
 
-def test_groups_are_checked_before_and_charged_after():
+def test_a_pull_is_checked_before_and_charged_afterwards():
     quotas = Quotas()
     group = GroupConfig(name="g", attributes={MESSAGES: "5"})
     quotas.check_pull(group, 0.0)

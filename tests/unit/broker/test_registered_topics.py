@@ -1,4 +1,4 @@
-"""The topics that a broker registers with the name servers."""
+"""Tests for the set of topics that a broker registers with the nameservers."""
 
 from broker.cluster.registration import registered_topics
 from dledger.model import TopicConfig

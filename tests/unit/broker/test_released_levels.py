@@ -1,8 +1,8 @@
-"""What an entry does at the levels of released programs stays as it was, byte for byte.
+"""Check that entries at released feature levels still produce byte-identical state.
 
-While a group is upgraded, old programs apply the same entries. The logs were written, and their
-states hashed, by the program of level 1 (commit aba68bc): random commands of every feature, some
-before and some after a change of the level.
+During a rolling upgrade, old and new versions apply the same entries. The version with feature
+level 1 (commit aba68bc) wrote the test logs and hashed their states. The logs contain random
+commands of every feature, both before and after a level change.
 """
 
 import gzip
@@ -30,7 +30,7 @@ def state_hash(store):
 
 
 @pytest.mark.parametrize("number", range(len(LOGS)))
-def test_old_and_new_programs_make_the_same_of_a_log(tmp_path, number):
+def test_a_log_produces_the_same_state_as_in_the_released_version(tmp_path, number):
     entries = [bytes.fromhex(entry) for entry in LOGS[number]["entries"]]
     machine = Machine(tmp_path, level=0)
     for at, expected in enumerate(LOGS[number]["hashes"]):

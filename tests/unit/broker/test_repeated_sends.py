@@ -1,4 +1,4 @@
-"""Producers that send again until they know: three replicas with real state under faults."""
+"""Tests for deduplication by producer sequence on three replicas under faults."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.support.virtual_loop import run_virtual
 from tests.unit.broker.test_replicated_messages import QUEUES, Cluster, encoded
 
 PRODUCERS = 3
-ATTEMPTS_S = (0.001, 0.01, 0.7)  # most are too short for an answer: attempts overlap
+ATTEMPTS_S = (0.001, 0.01, 0.7)  # most attempts time out, so attempts overlap
 
 
 class Producers:
-    """Each has one request under way in each queue, and asks all replicas in turn."""
+    """Producers with one request in flight per queue, retried on random replicas."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -80,9 +80,7 @@ class Producers:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_what_is_sent_until_it_is_known_is_stored_once_and_in_order(
-    tmp_path: Path, seed: int
-) -> None:
+def test_retried_sends_are_stored_once_and_in_order(tmp_path: Path, seed: int) -> None:
     async def main() -> None:
         cluster = Cluster(tmp_path, seed)
         group = cluster.group
@@ -128,7 +126,7 @@ def test_what_is_sent_until_it_is_known_is_stored_once_and_in_order(
 
 
 def stored_texts(cluster: Cluster) -> list[tuple[int, int, str, int]]:
-    """Reads all queues of a replica: (queue id, queue offset, text, physical offset)."""
+    """Return (queue id, queue offset, text, physical offset) of each message on r0."""
     log = b"".join(entry.record for entry in cluster.group.logs["r0"].entries)
     store = cluster.stores["r0"]
     topic_id = store.topics["t"].topic_id

@@ -1,4 +1,4 @@
-"""Messages known by their ids: stored once, and mostly without a look into the index."""
+"""Tests for deduplication by message id, which mostly avoids key index lookups."""
 
 import asyncio
 import random
@@ -13,7 +13,7 @@ TOPIC = 3
 
 
 class Store:
-    """What is applied: a key index, and the messages."""
+    """Fake of the applied state: the key index and the stored messages."""
 
     timers = None
 
@@ -70,7 +70,7 @@ async def outcomes(calls):
     return calls
 
 
-def test_ids_that_count_up_need_no_look():
+def test_increasing_ids_need_no_index_lookup():
     async def run():
         store = Store()
         ids = MessageIds(store, store)
@@ -90,7 +90,7 @@ def test_ids_that_count_up_need_no_look():
 
 @pytest.mark.parametrize("processes_max", [1, 100])
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_comes_in_whatever_order_is_stored_once(monkeypatch, seed, processes_max):
+def test_each_id_is_stored_once_in_any_arrival_order(monkeypatch, seed, processes_max):
     monkeypatch.setattr("broker.append.deduplication._PROCESSES_MAX", processes_max)
     chance = random.Random(seed)
 
@@ -114,16 +114,16 @@ def test_whatever_comes_in_whatever_order_is_stored_once(monkeypatch, seed, proc
                 if chance.random() < 0.8:
                     store.put(key)
                     ids.end(attempt, 0, [0], None)
-                else:  # certainly not stored: it may come again
+                else:  # definitely not stored, so a retry is allowed
                     ids.end(attempt, -1, [], NotLeaderError())
-            elif not under_way:  # another term: what was under way is applied, or gone
+            elif not under_way:  # new term: earlier attempts are applied or lost
                 ids.begin_term()
         await outcomes(told)
 
     asyncio.run(run())
 
 
-def test_who_comes_again_gets_the_outcome_of_the_first():
+def test_a_duplicate_gets_the_outcome_of_the_first_attempt():
     async def run():
         store = Store()
         ids = MessageIds(store, store)
@@ -159,7 +159,7 @@ def test_nothing_is_stored_while_an_attempt_may_still_be_applied(monkeypatch):
         await asyncio.sleep(0.01)
         [(first, _, error)] = calls
         assert (first, error.definite) == (-1, False)
-        ids.applied()  # a later one, and this was not before it
+        ids.applied()  # a later entry is applied, so this attempt was lost
         assert not ids.repeats(message_id, None)
 
     asyncio.run(run())

@@ -1,7 +1,7 @@
-"""Three replicas of raft, state machine and appender on virtual time, with leaders that go away.
+"""Tests for Raft, state machine and appender on three replicas with failing leaders.
 
-Raft's log is in memory; the state is in LMDB. A real CommitLog takes its place in the integration
-tests of the broker.
+The replicas run on virtual time. The Raft log is in memory and the state is in LMDB. The broker's
+integration tests use a real CommitLog.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def encoded(text: str) -> EncodedMessage:
 
 
 class Cluster:
-    """A group whose replicas have real state, and what their senders were told."""
+    """A broker group with real state stores, and the outcome of each send."""
 
     def __init__(self, directory: Path, seed: int) -> None:
         self.directory = directory
@@ -75,7 +75,7 @@ class Cluster:
         self.stores.pop(replica).close(clean=False)
 
     async def send(self) -> None:
-        """Sends from every replica in every few turns, so that none of their moments is missed."""
+        """Send through every replica often enough to hit each phase of a failover."""
         while self.sending:
             for replica in list(self.appenders):
                 self.send_one(replica)
@@ -122,7 +122,7 @@ class Cluster:
             await asyncio.sleep(self.random.uniform(0, 0.5))
 
     def stored(self, replica: str) -> dict[str, tuple[int, int, int]]:
-        """Reads every message through ConsumeQueue units from the bytes of the log."""
+        """Read every message from the log through its ConsumeQueue unit."""
         log = b"".join(entry.record for entry in self.group.logs[replica].entries)
         store = self.stores[replica]
         topic = store.topics["t"]
@@ -141,7 +141,9 @@ class Cluster:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_acknowledged_messages_are_where_the_answer_said(tmp_path: Path, seed: int) -> None:
+def test_acknowledged_messages_are_stored_at_the_reported_offsets(
+    tmp_path: Path, seed: int
+) -> None:
     async def main() -> None:
         cluster = Cluster(tmp_path, seed)
         group = cluster.group
@@ -180,6 +182,6 @@ def test_acknowledged_messages_are_where_the_answer_said(tmp_path: Path, seed: i
 
 
 def lost_answers(cluster: Cluster) -> set[str]:
-    """Messages whose process was killed before it could answer."""
+    """Return the messages whose replica was killed before it could respond."""
     told = cluster.acknowledged.keys() | cluster.refused | cluster.unknown
     return {f"m{number}" for number in range(cluster.number)} - told

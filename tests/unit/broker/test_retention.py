@@ -1,4 +1,4 @@
-"""Which segments go, and what the state keeps of what is gone."""
+"""Tests for retention: choosing segments to delete and trimming the state to match."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ HOUR = 3_600_000
 
 
 def segments(*newest_hours: float | None) -> list[DatedSegment]:
-    """One segment of 100 bytes and 10 entries for each age of its newest message in hours."""
+    """Return a 100-byte, 10-entry segment per age (of its newest message, in hours)."""
     return [
         DatedSegment(
             SegmentFacts(100 * n, 100 * n + 100, 10 * n + 1, 10 * n + 10),
@@ -81,13 +81,13 @@ def boundary(found: list[DatedSegment], **changes: int) -> int | None:
         ([None, 73, 1], {}, 200),
         ([None, 1], {}, None),
         ([None, None], {}, None),
-        # A gap in time (a slow clock) protects what is behind it.
+        # A recent segment protects later ones that a slow clock made look old.
         ([100, 1, 100], {}, 100),
-        # Entries that something needs.
+        # Entries from index_max on are still needed.
         ([100, 100, 100], {"index_max": 20}, 100),
         ([100, 100, 100], {"index_max": 21}, 200),
         ([100, 100, 100], {"index_max": 0}, None),
-        # Bytes: 350 in all.
+        # Size limits. The log has 350 bytes.
         ([1, 1, 1], {"bytes_max": 350}, None),
         ([1, 1, 1], {"bytes_max": 349}, 100),
         ([1, 1, 1], {"bytes_max": 149}, 300),
@@ -97,7 +97,9 @@ def boundary(found: list[DatedSegment], **changes: int) -> int | None:
         ([1, 1, 1], {"bytes_short": 101, "index_max": 11}, 100),
     ],
 )
-def test_choice(ages: list[float | None], changes: dict[str, int], expected: int | None) -> None:
+def test_the_boundary_respects_age_size_and_needed_entries(
+    ages: list[float | None], changes: dict[str, int], expected: int | None
+) -> None:
     assert boundary(segments(*ages), **changes) == expected
 
 
@@ -122,7 +124,7 @@ def apply(store: StateStore, *bodies: bytes) -> list[object]:
 
 
 def fill(store: StateStore, count: int) -> int:
-    """Appends messages of 100 bytes at physical offsets 0, 100, ... with a key each."""
+    """Append messages of 100 bytes with one key each, at physical offsets 0, 100, ..."""
     apply(store, encode_put_topic(TopicConfig(name="t")))
     topic = store.topic("t")
     assert topic is not None
@@ -145,7 +147,7 @@ def pairs(store: StateStore, name: str) -> int:
     return sum(1 for _ in store._range(name, b""))
 
 
-def test_minimums_rise_and_never_fall(store: StateStore) -> None:
+def test_minimum_offsets_never_decrease(store: StateStore) -> None:
     topic_id = fill(store, 100)
     apply(store, encode_trim_queues([(topic_id, 0, 40), (99, 0, 5), (topic_id, 7, 5)]))
     assert store.queue_bounds(topic_id, 0) == (40, 100)
@@ -159,7 +161,7 @@ def test_minimums_rise_and_never_fall(store: StateStore) -> None:
     assert store.queue_bounds(topic_id, 0) == (100, 100)
 
 
-def test_an_emptied_queue_goes_on_at_its_maximum(store: StateStore) -> None:
+def test_an_emptied_queue_continues_at_its_maximum_offset(store: StateStore) -> None:
     topic_id = fill(store, 70)
     apply(store, encode_trim_queues([(topic_id, 0, 70)]))
     with store.write() as batch:
@@ -169,7 +171,7 @@ def test_an_emptied_queue_goes_on_at_its_maximum(store: StateStore) -> None:
     assert store.read_units(topic_id, 0, 70, 5)[0].physical_offset == 7000
 
 
-def test_what_is_gone_is_removed_in_small_steps_and_after_a_restart(tmp_path: Path) -> None:
+def test_trimmed_rows_are_removed_incrementally_across_a_restart(tmp_path: Path) -> None:
     store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
     topic_id = fill(store, 32 * 1500)
     apply(store, encode_trim_queues([(topic_id, 0, 32 * 1400 + 5)]))
@@ -186,7 +188,7 @@ def test_what_is_gone_is_removed_in_small_steps_and_after_a_restart(tmp_path: Pa
     assert pairs(store, "consume_queue") == 100
     assert pairs(store, "key_index") == 32 * 100 - 5
     assert pairs(store, "garbage") == 0
-    # Only the applied index differs: what was removed did not count before.
+    # Only the applied index differs: the digest already excluded the trimmed rows.
     with store.write() as batch:
         batch.set_applied(store.applied_index - 60, 1)
     assert store.digest() == digest
@@ -194,10 +196,10 @@ def test_what_is_gone_is_removed_in_small_steps_and_after_a_restart(tmp_path: Pa
 
 
 @pytest.mark.parametrize("put_count", [500, 4000])
-def test_the_key_index_stays_level_however_often_retention_moves_on(
+def test_the_key_index_stays_bounded_under_continuous_retention(
     store: StateStore, put_count: int
 ) -> None:
-    """Many small transactions and few large ones; a pass takes longer than retention waits."""
+    """A sweep outlasts the retention interval, with small and with large transactions."""
     apply(store, encode_put_topic(TopicConfig(name="t")))
     live = 20 * put_count
     most = written = 0
@@ -215,7 +217,7 @@ def test_the_key_index_stays_level_however_often_retention_moves_on(
     assert live * 0.95 < most < 1.7 * live
 
 
-def test_a_pass_that_retention_overtakes_is_followed_by_another(store: StateStore) -> None:
+def test_a_sweep_is_repeated_if_retention_advances_during_it(store: StateStore) -> None:
     count = 3 * INDEX_SWEPT_MIN
     fill(store, count)
     apply(store, encode_trim_log(100 * 5))
@@ -225,7 +227,7 @@ def test_a_pass_that_retention_overtakes_is_followed_by_another(store: StateStor
     assert pairs(store, "key_index") == 7
 
 
-def test_a_trimmed_queue_of_a_deleted_topic(store: StateStore) -> None:
+def test_deleting_a_topic_removes_all_rows_of_a_trimmed_queue(store: StateStore) -> None:
     topic_id = fill(store, 32 * 3)
     apply(store, encode_trim_queues([(topic_id, 0, 64)]))
     from broker.replicated.commands import encode_delete_topic
@@ -255,28 +257,28 @@ def test_the_log_is_kept_for_connected_followers_only() -> None:
     assert patience.needed_index(1000, 5, progress) == 7
 
 
-def test_a_follower_that_takes_nothing_is_waited_for_only_so_long() -> None:
+def test_a_stalled_follower_blocks_retention_only_until_the_timeout() -> None:
     patience = Patience(60)
     progress = {"b": follower(7), "c": follower(90)}
     assert patience.needed_index(0, None, progress) == 7
     assert patience.needed_index(100, 10, progress) == 7
     assert patience.needed_index(159, 10, progress) == 7
     assert patience.needed_index(160, 10, progress) == 90
-    # Further segments do not wait anew, as long as it does not go on.
+    # The timeout does not restart for later segments while the follower is stalled.
     assert patience.needed_index(161, 20, progress) == 90
-    # It got a snapshot: it counts again.
+    # The follower installed a snapshot, so the log is kept for it again.
     progress["b"] = follower(40)
     assert patience.needed_index(162, 20, progress) == 40
 
 
-def test_a_slow_follower_has_so_long_for_each_segment() -> None:
+def test_a_slow_follower_gets_a_new_timeout_for_each_segment() -> None:
     patience = Patience(60)
     for turn in range(20):
         progress = {"b": follower(10 * turn + 1)}
         assert patience.needed_index(50 * turn, 10 * turn + 10, progress) == 10 * turn + 1
 
 
-def test_a_follower_that_receives_a_snapshot_goes_on() -> None:
+def test_receiving_a_snapshot_counts_as_progress() -> None:
     patience = Patience(60)
     for turn in range(10):
         progress = {"b": follower(0, snapshot_bytes=turn)}
@@ -284,37 +286,37 @@ def test_a_follower_that_receives_a_snapshot_goes_on() -> None:
     assert patience.needed_index(50 * 9 + 60, 10, progress) is None
 
 
-def test_whoever_goes_on_however_slowly_is_waited_for() -> None:
-    """It used to have so long for a segment, and then a snapshot after the other, for ever."""
+def test_the_log_is_kept_for_a_follower_that_makes_any_progress() -> None:
+    """With a fixed time per segment, a slow follower would need snapshots forever."""
     patience = Patience(60)
     for turn in range(100):
         progress = {"b": follower(1 + turn)}
         assert patience.needed_index(50 * turn, 1000, progress) == 1 + turn
     assert patience.needed_index(50 * 99 + 60, 1000, progress) is None
-    # It had been stopped, and goes on: with a snapshot, which nothing must overtake.
+    # The follower resumes with a snapshot. Retention must keep the entries after it.
     progress = {"b": follower(100, snapshot_index=5000, snapshot_bytes=1)}
     assert patience.needed_index(6000, 1000, progress) == 100
 
 
-def test_a_newer_snapshot_counts_from_its_own_beginning() -> None:
+def test_the_progress_of_a_newer_snapshot_is_counted_from_zero() -> None:
     patience = Patience(60)
     for turn in range(20):
         progress = {"b": follower(0, snapshot_index=10, snapshot_bytes=1000 * turn)}
         assert patience.needed_index(50 * turn, 10, progress) == 0
-    for turn in range(20, 40):  # smaller than the older one had got
+    for turn in range(20, 40):  # fewer bytes than of the older snapshot
         progress = {"b": follower(0, snapshot_index=20, snapshot_bytes=turn)}
         assert patience.needed_index(50 * turn, 10, progress) == 0
 
 
-def test_pieces_of_the_same_snapshot_that_come_again_and_again_are_no_progress() -> None:
+def test_resending_the_same_snapshot_chunks_is_not_progress() -> None:
     patience = Patience(60)
-    for turn in range(10):  # a full disk there
+    for turn in range(10):  # the follower's disk is full
         progress = {"b": follower(0, snapshot_index=10, snapshot_bytes=turn % 2)}
         patience.needed_index(10 * turn, 10, progress)
     assert patience.needed_index(10 + 60, 10, progress) is None
 
 
-def test_a_short_break_of_the_connection_does_not_cost_the_snapshot() -> None:
+def test_a_brief_disconnect_does_not_invalidate_a_snapshot_transfer() -> None:
     patience = Patience(60)
     progress = {"b": follower(3, connected=0)}
     assert patience.needed_index(0, 10, progress) is None, "it was away before"
@@ -325,7 +327,7 @@ def test_a_short_break_of_the_connection_does_not_cost_the_snapshot() -> None:
     assert patience.needed_index(61, 10, progress) is None
 
 
-def test_a_disk_that_is_short_of_space_waits_only_so_long_for_a_segment() -> None:
+def test_low_disk_space_limits_the_wait_for_a_progressing_follower() -> None:
     patience = Patience(60)
     for turn in range(10):
         progress = {"b": follower(1, snapshot_index=20, snapshot_bytes=turn)}
@@ -335,7 +337,7 @@ def test_a_disk_that_is_short_of_space_waits_only_so_long_for_a_segment() -> Non
 
 
 class Leader:
-    """A replica that leads and has a log of small segments; its proposals are only noted."""
+    """A leader with small log segments that records trim commands instead of applying."""
 
     def __init__(self, directory: Path) -> None:
         self.log = CommitLog.open(
@@ -348,7 +350,7 @@ class Leader:
         self.clock = ManualClock()
         self.group_clock = GroupClock(self.store, self.clock)
         self.submitted: list[Any] = []
-        self.told: list[int] = []  # what the other replicas' clocks say
+        self.told: list[int] = []  # wall clocks of the other replicas
         self.is_serving = True
         self.full_replicas: list[str] = []
         self.term = 1
@@ -388,19 +390,19 @@ class Leader:
             self.submitted.append(command)
 
     def raise_level(self) -> None:
-        """From now on the group has a clock."""
+        """Raise the feature level, which enables the group clock."""
         with self.store.write() as batch:
             batch.raise_level(NEWEST)
 
     def append(self, body: bytes) -> None:
-        """In a record of 20 KB: two fill a segment."""
+        """Append `body` padded by 20 KB, so that two records fill a segment."""
         self.log.append(self.log.last_index + 1, self.term, body + bytes(20_000))
         self.log.sync()
         with self.store.write() as batch:
             batch.set_applied(self.log.last_index, self.term)
 
     def look(self) -> bool:
-        """Returns whether something was dropped."""
+        """Run one retention check and return whether it proposed a trim."""
         self.submitted.clear()
         asyncio.run(self.retention.look())
         return bool(self.submitted)
@@ -418,7 +420,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
     made.store.close()
 
 
-def test_messages_from_timers_are_as_old_as_their_delivery(leader: Leader) -> None:
+def test_delayed_messages_age_from_their_delivery(leader: Leader) -> None:
     now = leader.clock.wall_ms()
     leader.append(messages(now - 80 * HOUR))
     leader.append(deliver_prefix([bytes(16)]) + messages(now - HOUR))
@@ -429,7 +431,7 @@ def test_messages_from_timers_are_as_old_as_their_delivery(leader: Leader) -> No
     assert leader.look()
 
 
-def test_one_clock_that_is_wrong_makes_nothing_old(leader: Leader) -> None:
+def test_one_wrong_clock_does_not_expire_messages(leader: Leader) -> None:
     now = leader.clock.wall_ms()
     for _ in range(3):
         leader.append(messages(now - 80 * HOUR))
@@ -439,7 +441,7 @@ def test_one_clock_that_is_wrong_makes_nothing_old(leader: Leader) -> None:
     assert leader.look()
 
 
-def test_what_another_leader_put_in_the_place_of_old_messages_is_not_old(leader: Leader) -> None:
+def test_a_segment_rewritten_by_another_leader_gets_a_new_age(leader: Leader) -> None:
     now = leader.clock.wall_ms()
     for _ in range(3):
         leader.append(messages(now - 70 * HOUR))
@@ -453,10 +455,10 @@ def test_what_another_leader_put_in_the_place_of_old_messages_is_not_old(leader:
     assert not leader.look()
 
 
-def test_messages_get_old_by_what_the_group_has_seen_of_time(leader: Leader) -> None:
-    """Whatever wall clocks say: those that stamped them, and that of now."""
+def test_messages_age_by_the_group_clock(leader: Leader) -> None:
+    """Neither the stored timestamps nor the current wall clock affect the age."""
     leader.raise_level()
-    leader.clock._wall_ms -= 80 * HOUR  # a boot before the clock is set
+    leader.clock._wall_ms -= 80 * HOUR  # booted before the clock was set
     for _ in range(3):
         leader.append(messages(leader.clock.wall_ms()))
     assert not leader.look()
@@ -470,7 +472,7 @@ def test_messages_get_old_by_what_the_group_has_seen_of_time(leader: Leader) -> 
     assert leader.look()
 
 
-def test_what_is_stored_later_gets_old_later(leader: Leader) -> None:
+def test_messages_stored_later_expire_later(leader: Leader) -> None:
     leader.raise_level()
     for _ in range(3):
         leader.append(messages(0))
@@ -484,7 +486,7 @@ def test_what_is_stored_later_gets_old_later(leader: Leader) -> None:
     assert leader.submitted == [encode_trim_log(leader.log.segments()[0].end)]
 
 
-def test_a_log_from_before_the_group_had_a_clock_is_as_old_as_its_stamps_differ(
+def test_segments_from_before_the_group_clock_keep_their_relative_age(
     leader: Leader,
 ) -> None:
     now = leader.clock.wall_ms()
@@ -504,7 +506,7 @@ def test_a_log_from_before_the_group_had_a_clock_is_as_old_as_its_stamps_differ(
     assert leader.submitted == [encode_trim_log(ends[1])]
 
 
-def test_a_stamp_of_a_clock_that_was_behind_does_not_make_old() -> None:
+def test_a_timestamp_from_a_slow_clock_does_not_age_a_segment() -> None:
     found = before_marks(segments(None, 70, 150, 10), 5000 * HOUR)
     assert [each.newest_ms for each in found] == [
         None,
@@ -514,7 +516,7 @@ def test_a_stamp_of_a_clock_that_was_behind_does_not_make_old() -> None:
     ]
 
 
-def test_full_disks_of_followers_make_room_by_the_oldest(leader: Leader) -> None:
+def test_full_follower_disks_trigger_deletion_of_the_oldest_segment(leader: Leader) -> None:
     for _ in range(3):
         leader.append(messages(leader.clock.wall_ms()))
     assert not leader.look()
@@ -522,10 +524,10 @@ def test_full_disks_of_followers_make_room_by_the_oldest(leader: Leader) -> None
     assert leader.look()
 
 
-def test_the_first_snapshot_is_there_when_the_first_file_of_the_log_could_go(
+def test_the_first_snapshot_is_taken_when_the_first_segment_is_full(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A disk that fills up within the first minutes has no room for it later."""
+    """If the disk fills up within minutes, there is no space for a snapshot later."""
 
     async def run() -> None:
         snapshotter = leader.retention._snapshotter
@@ -544,7 +546,7 @@ def test_the_first_snapshot_is_there_when_the_first_file_of_the_log_could_go(
     asyncio.run(run())
 
 
-def test_without_room_for_a_snapshot_the_present_one_makes_some(
+def test_without_space_for_a_snapshot_the_log_is_trimmed_to_the_last_one(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> NoReturn:

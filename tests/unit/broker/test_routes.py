@@ -1,10 +1,10 @@
-"""How a broker finds the method that answers a request code."""
+"""Tests for the registry that maps request codes to handlers."""
 
 from broker.handler_registry import Place, answers, routes_of
 from dledger.codes import RequestCode
 
 
-def test_a_method_that_overrides_an_answering_one_answers_in_its_place():
+def test_an_override_inherits_the_handler_registration():
     class First:
         @answers(RequestCode.GET_MAX_OFFSET, at=Place.LEADER, needs=[])
         def answer(self, connection, command):

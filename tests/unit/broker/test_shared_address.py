@@ -1,4 +1,4 @@
-"""The address that moves with the leadership: when it is wanted."""
+"""Tests for the shared address, on which only the current leader listens."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Listener:
 
 
 class Server:
-    """Another process holds the address until it is free."""
+    """Fake server whose address is in use until `is_free` is set."""
 
     def __init__(self) -> None:
         self.is_free = False
@@ -37,13 +37,13 @@ class Server:
         return self.listener
 
 
-def test_it_is_taken_late_as_long_as_the_term_lasts_and_then_left() -> None:
+def test_binding_is_retried_during_the_term_and_stops_with_it() -> None:
     async def main() -> None:
         server = Server()
         tasks = Tasks(lambda error: None)
         shared = SharedAddress("127.0.0.1:1", server, tasks)  # type: ignore[arg-type]
         shared.on_serving(1)
-        await asyncio.sleep(5.0)  # longer than any attempt to hand the leadership over
+        await asyncio.sleep(5.0)  # longer than any leadership transfer
         assert server.attempts > 1
         server.is_free = True
         await asyncio.sleep(5.0)
@@ -58,7 +58,7 @@ def test_it_is_taken_late_as_long_as_the_term_lasts_and_then_left() -> None:
         shared.on_stopped_serving()
         await asyncio.sleep(5.0)
         assert server.attempts > attempts
-        assert len(tasks) == 0  # nobody tries any more
+        assert len(tasks) == 0  # the retry task has ended
         await tasks.close()
 
     run_virtual(main())

@@ -1,4 +1,4 @@
-"""Single messages of many requests to many queues, as one part of a log entry."""
+"""Tests for batching single-message sends to many queues into one log entry."""
 
 import asyncio
 import json
@@ -43,7 +43,7 @@ def encode(*groups: Singles | tuple[int, int, Part]) -> bytes:
     return bytes(body)
 
 
-def test_singles_are_stored_as_parts_of_one_message_each():
+def test_single_messages_are_encoded_like_parts_of_one_message():
     places = [(1, 0), (1, 3), (2, 0), (1, 0), (1, 3)]
     messages = [
         message(b"a", tag_hash=7),
@@ -69,7 +69,7 @@ def test_singles_are_stored_as_parts_of_one_message_each():
     ]
 
 
-def test_a_single_that_is_no_message_is_not_taken():
+def test_a_malformed_single_message_raises_invariant_error():
     with pytest.raises(InvariantError):
         Singles([(1, 0)], [EncodedMessage(b"x")])
 
@@ -100,7 +100,7 @@ async def gathered(side: Side, *reads: tuple[object, bytes]) -> None:
         await asyncio.sleep(0)
 
 
-async def test_all_connections_of_a_turn_share_an_entry_and_each_gets_its_answers():
+async def test_connections_share_an_entry_and_each_gets_its_own_responses():
     side = Side(make_intake(), short=True, inflight_max=4096)
     other, transport = side.server._new_connection(), Transport()
     other.connection_made(transport)
@@ -119,7 +119,7 @@ async def test_all_connections_of_a_turn_share_an_entry_and_each_gets_its_answer
     assert (side.server.inflight, side.server.inflight_bytes) == (0, 0)
 
 
-async def test_only_the_sends_to_a_topic_that_is_gone_are_refused():
+async def test_only_sends_to_a_deleted_topic_are_rejected():
     side = Side(make_intake(), short=True, inflight_max=4096)
     long = "a topic of 128 or more bytes".ljust(130, "x")
     await gathered(side, (side.connection, request(1) + request(2, long) + request(3)))
@@ -135,10 +135,10 @@ async def test_only_the_sends_to_a_topic_that_is_gone_are_refused():
     assert side.statistics.put.total(0) == 2
 
 
-async def test_a_general_send_comes_behind_the_short_ones_before_it():
+async def test_a_general_path_send_keeps_its_order_among_fast_path_sends():
     side = Side(make_intake(), short=True, inflight_max=4096)
     (frame,) = decode_frames(request(2))
-    # Not as clients write it.
+    # Clients write no space here, so this request misses the fast path.
     general = encode_frame(frame.header.replace(b'"code":', b'"code": '), frame.body)
     await gathered(side, (side.connection, request(1) + general + request(3)))
     assert side.taken == 2
@@ -151,7 +151,7 @@ async def test_a_general_send_comes_behind_the_short_ones_before_it():
     ]
 
 
-async def test_what_was_taken_before_leadership_ended_goes_to_the_new_leader():
+async def test_a_pending_send_is_not_proposed_after_leadership_ends():
     side = Side(make_intake(), short=True, inflight_max=4096)
     side.connection.data_received(request(1))
     side.appender.on_stopped_serving()

@@ -1,4 +1,4 @@
-"""Conditions in SQL92: what they mean, and what is refused."""
+"""Tests for evaluating SQL92 filter expressions and rejecting invalid ones."""
 
 import pytest
 
@@ -38,7 +38,7 @@ P = {"a": "6", "b": "x", "t": "true", "TAGS": "TagA", "f": "2.50", "n": "-3", "s
         "((((a = 6))))",
     ],
 )
-def test_true(expression):
+def test_true_expressions_match(expression):
     assert compile_sql(expression).matches(P)
     assert compile_sql(expression).matches_raw(encode_properties(P))
 
@@ -69,7 +69,7 @@ def test_true(expression):
         "missing > 5 AND TRUE",
     ],
 )
-def test_false_or_unknown(expression):
+def test_false_or_unknown_expressions_do_not_match(expression):
     assert not compile_sql(expression).matches(P)
 
 
@@ -119,12 +119,12 @@ def test_false_or_unknown(expression):
         "x" * (EXPRESSION_LENGTH_MAX + 1),
     ],
 )
-def test_nonsense_is_refused_and_says_where(expression):
+def test_invalid_expressions_are_rejected(expression):
     with pytest.raises(SubscriptionParseError, match="SQL filter"):
         compile_sql(expression)
 
 
-def test_depth_counts_calls_not_parentheses():
+def test_the_depth_limit_counts_nested_operators_not_parentheses():
     compile_sql("(" * 200 + "a = 5" + ")" * 200)
     compile_sql(" AND ".join(["a = 5"] * 300))
     nested = "a = 5"

@@ -1,4 +1,4 @@
-"""The state machine: results and effects of each command, exactly once, in one transaction."""
+"""Tests for the state machine: each command is applied atomically and exactly once."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def store(tmp_path: Path) -> Iterator[StateStore]:
 
 
 class Replica:
-    """A state machine with the log position of its next entry, and the effects it reported."""
+    """A state machine with helpers to apply entries, and the effects it reported."""
 
     def __init__(self, store: StateStore) -> None:
         self.store = store
@@ -64,7 +64,7 @@ def replica(store: StateStore) -> Replica:
 
 
 def messages(*runs: tuple[int, int, int, int], key: bytes = b"") -> bytes:
-    """A MESSAGES command of runs (topic id, queue id, first queue offset, count)."""
+    """Encode MESSAGES from runs of (topic id, queue id, first queue offset, count)."""
     builder = MessagesBuilder()
     for topic_id, queue_id, _, count in runs:
         message = EncodedMessage(bytes(100), 1, key)
@@ -73,13 +73,13 @@ def messages(*runs: tuple[int, int, int, int], key: bytes = b"") -> bytes:
     return bytes(builder.encode(4096, 123, lambda topic, queue, _: firsts[topic, queue]))
 
 
-def test_rafts_own_entries_only_move_the_index(replica: Replica) -> None:
+def test_raft_internal_entries_only_advance_the_applied_index(replica: Replica) -> None:
     assert replica.apply(NO_OP, b"\x0f", term=3) == [None, None]
     assert (replica.machine.applied_index, replica.store.applied_term) == (2, 3)
     assert replica.effects == []
 
 
-def test_topics(replica: Replica) -> None:
+def test_topics_are_created_updated_and_deleted(replica: Replica) -> None:
     wide = TopicConfig(name="a", write_queue_count=9)
     results = replica.apply(
         encode_put_topic(A),
@@ -96,7 +96,7 @@ def test_topics(replica: Replica) -> None:
     assert effects.topics == ["a", "b", "a", "b"]
 
 
-def test_groups_and_offsets(replica: Replica) -> None:
+def test_consumer_groups_and_offsets_are_stored_and_deleted(replica: Replica) -> None:
     group = GroupConfig(name="g", retry_max=1)
     results = replica.apply(
         encode_put_topic(A),
@@ -115,7 +115,7 @@ def test_groups_and_offsets(replica: Replica) -> None:
     assert [effects.groups for effects in replica.effects] == [["g"]]
 
 
-def test_messages(replica: Replica) -> None:
+def test_messages_extend_their_queues_and_the_key_index(replica: Replica) -> None:
     results = replica.apply(
         encode_put_topic(A), messages((1, 0, 0, 3), (1, 7, 0, 1), key=b"k"), messages((1, 0, 3, 40))
     )
@@ -147,8 +147,8 @@ def test_messages_of_a_deleted_topic_are_skipped(replica: Replica) -> None:
     assert replica.effects[0].queues == {(2, 0): 1, (3, 0): 1}
 
 
-def test_index_records_of_a_topic_that_is_gone_are_not_stored(replica: Replica) -> None:
-    """Nothing would ever remove them: what the topic had left behind is removed already."""
+def test_index_records_of_a_deleted_topic_are_not_stored(replica: Replica) -> None:
+    """The topic's cleanup has already run, so these records would never be removed."""
     replica.apply(encode_put_topic(A), encode_put_topic(B), encode_delete_topic("a"))
     replica.apply(messages((1, 0, 0, 5), (2, 0, 0, 1), key=b"k"))
     environment = replica.store._environment
@@ -176,7 +176,7 @@ def test_malformed_entries_are_never_skipped(replica: Replica, body: bytes) -> N
     assert (replica.store.digest(), replica.machine.applied_index) == (digest, 1)
 
 
-def test_what_is_applied_already_is_skipped(replica: Replica) -> None:
+def test_already_applied_entries_are_skipped(replica: Replica) -> None:
     first = replica.entries(encode_put_topic(A), messages((1, 0, 0, 2)))
     replica.machine.apply(first)
     digest = replica.store.digest()
@@ -188,7 +188,7 @@ def test_what_is_applied_already_is_skipped(replica: Replica) -> None:
 
 
 @pytest.mark.parametrize(("index", "term"), [(3, 1), (2, 0)])
-def test_entries_out_of_sequence_are_broken_invariants(
+def test_entries_out_of_sequence_raise_invariant_error(
     replica: Replica, index: int, term: int
 ) -> None:
     replica.apply(NO_OP)
@@ -196,17 +196,17 @@ def test_entries_out_of_sequence_are_broken_invariants(
         replica.machine.apply([LogEntry(index, term, NO_OP, b"")])
 
 
-def test_a_state_without_entries_does_not_begin_in_the_middle_of_a_log(replica: Replica) -> None:
+def test_an_empty_state_cannot_start_in_the_middle_of_a_log(replica: Replica) -> None:
     with pytest.raises(InvariantError, match="consecutive"):
         replica.machine.apply([LogEntry(3, 1, NO_OP, b"")])
 
 
-def test_the_first_entry_of_a_log_may_be_kept_by_raft(replica: Replica) -> None:
+def test_an_empty_state_may_start_at_the_second_entry(replica: Replica) -> None:
     replica.machine.apply([LogEntry(2, 1, encode_put_topic(A), b"")])
     assert (replica.machine.applied_index, list(replica.store.topics)) == (2, ["a"])
 
 
-def test_a_full_disk_applies_nothing_and_the_call_can_be_made_again(
+def test_a_full_disk_applies_nothing_and_the_apply_can_be_retried(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica.apply(encode_put_topic(A), messages((1, 0, 0, 2)))

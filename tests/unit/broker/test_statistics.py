@@ -1,4 +1,4 @@
-"""Totals, rates and their windows."""
+"""Tests for broker statistics: totals, windowed rates and the latency histogram."""
 
 import pytest
 
@@ -8,7 +8,7 @@ DAY_MS = 86_400_000
 
 
 def run(statistics, seconds, start_s, each=lambda: None):
-    """Lets time pass with a sample every ten seconds; returns the time."""
+    """Advance time with a sample every ten seconds and return the new time."""
     now_s = start_s
     for _ in range(int(seconds / SAMPLE_S)):
         each()
@@ -17,7 +17,7 @@ def run(statistics, seconds, start_s, each=lambda: None):
     return now_s
 
 
-def test_a_rate_is_that_of_its_window():
+def test_a_rate_covers_only_its_window():
     statistics = Statistics(0.0, 0)
     now_s = run(statistics, 60, 0.0, lambda: statistics.stored("t", 100, 5_000, 0.02))
     minute = statistics.topic("t").messages.minute(now_s)
@@ -32,7 +32,7 @@ def test_a_rate_is_that_of_its_window():
     assert statistics.topic("t").messages.amount == 600
 
 
-def test_the_last_seconds_show_before_the_next_sample():
+def test_recent_activity_is_visible_before_the_next_sample():
     statistics = Statistics(0.0, 0)
     now_s = run(statistics, 30, 0.0)
     statistics.fetched("g", "t", 32, 1000)
@@ -50,7 +50,7 @@ def test_totals_have_windows_of_ten_seconds_and_ten_minutes():
     assert put.last(now_s, 600).per_second == pytest.approx((1000 + 590) / 600)
 
 
-def test_keys_are_limited_and_idle_ones_go():
+def test_keys_are_limited_and_idle_keys_are_evicted():
     statistics = Statistics(0.0, 0, keys_max=2)
     for topic in ("a", "b", "c"):
         statistics.stored(topic, 1, 1, 0.0)
@@ -63,7 +63,7 @@ def test_keys_are_limited_and_idle_ones_go():
     assert statistics.topic("c") is not None
 
 
-def test_days_begin_with_what_there_was():
+def test_the_total_is_recorded_at_the_start_of_each_day():
     statistics = Statistics(0.0, DAY_MS - 1)
     statistics.stored("t", 7, 1, 0.0)
     statistics.sample(10.0, DAY_MS)
@@ -73,7 +73,7 @@ def test_days_begin_with_what_there_was():
     assert (statistics.put_days.yesterday_morning, statistics.put_days.today_morning) == (7, 10)
 
 
-def test_times_fall_into_classes():
+def test_latencies_are_counted_in_histogram_buckets():
     statistics = Statistics(0.0, 0)
     for seconds in (0.0005, 0.001, 0.003, 99.0):
         statistics.stored("t", 1, 1, seconds)

@@ -1,4 +1,4 @@
-"""Members of one group that subscribe to different things."""
+"""Tests for detecting inconsistent subscriptions within a consumer group."""
 
 import logging
 from typing import NamedTuple
@@ -39,14 +39,14 @@ class Group:
         return self.registry.differences()
 
 
-def test_equal_subscriptions_in_other_words_are_equal():
+def test_equivalent_expressions_are_not_a_difference():
     group = Group()
     group.join(1, ("a", "x || y"), ("b", "*"))
     group.join(2, ("b", ""), ("a", "y||x"))
     assert group.differing == {}
 
 
-def test_a_difference_is_logged_once_and_ends_with_the_member(caplog):
+def test_a_difference_is_logged_once_and_ends_when_the_member_leaves(caplog):
     caplog.set_level(logging.INFO, "broker.runtime.client_registry")
     group = Group()
     group.join(1, ("a", "x"))
@@ -62,7 +62,7 @@ def test_a_difference_is_logged_once_and_ends_with_the_member(caplog):
     assert group.registry.guard_counts.detected == 2
 
 
-def test_a_member_may_change_its_mind():
+def test_a_difference_ends_when_the_member_resubscribes():
     group = Group()
     group.join(1, ("a", "x"))
     group.join(2, ("a", "y"))
@@ -70,7 +70,7 @@ def test_a_member_may_change_its_mind():
     assert group.differing == {}
 
 
-def test_refusing_keeps_newcomers_out_and_members_in():
+def test_strict_mode_rejects_a_new_member_with_another_subscription():
     group = Group()
     group.join(1, ("a", "x"), refuse=True)
     with pytest.raises(SubscriptionDiffersError, match=r"a: y instead of a: x"):
@@ -81,7 +81,7 @@ def test_refusing_keeps_newcomers_out_and_members_in():
     assert group.registry.client_ids("g") == ["client-1", "client-2"]
 
 
-def test_members_of_a_topic_are_those_that_may_subscribe_to_it():
+def test_a_topics_members_include_those_with_unknown_subscriptions():
     group = Group()
     group.join(1, ("a", "*"))
     group.join(2, ("a", "*"), ("b", "*"))
@@ -92,7 +92,7 @@ def test_members_of_a_topic_are_those_that_may_subscribe_to_it():
     assert group.registry.client_ids("g", "b") == ["client-2", "client-3"], "it has not said"
 
 
-def test_of_two_that_filter_a_topic_in_other_ways_the_later_one_is_told():
+def test_the_later_of_two_conflicting_filters_is_rejected():
     group = Group()
     group.join(1, ("a", "x"))
     group.join(2, ("a", "y"))

@@ -1,4 +1,4 @@
-"""Warnings of what is wrong around a replica, with what helps."""
+"""Tests for warnings about unreachable addresses, certificate expiry and clock skew."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ def config(listen_host: str, host: str, count: int = 1, **changes: Any) -> Broke
     )
 
 
-def test_an_address_on_which_nobody_listens(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_advertised_address_without_a_listener_causes_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     warn_hidden(config("127.0.0.1", "192.0.2.1", count=3))
     clients, replicas = caplog.messages
     assert "clients are told the address 192.0.2.1" in clients
@@ -50,14 +52,14 @@ def test_an_address_on_which_nobody_listens(caplog: pytest.LogCaptureFixture) ->
         ("127.0.0.1", "192.0.2.1", {"advertised_host": "127.0.0.1"}),
     ],
 )
-def test_nothing_is_said_of_what_is_right(
+def test_a_reachable_address_causes_no_warning(
     caplog: pytest.LogCaptureFixture, listen_host: str, host: str, changes: dict[str, str]
 ) -> None:
     warn_hidden(config(listen_host, host, **changes))
     assert caplog.messages == []
 
 
-def test_a_certificate_of_the_raft_port_alone_ends_soon(
+def test_an_expiring_raft_only_certificate_causes_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(environment_checks, "FIRST_LOOK_S", 0.0)
@@ -79,7 +81,7 @@ def test_a_certificate_of_the_raft_port_alone_ends_soon(
 
 
 class Clocks:
-    """What peers say when they are asked for the time."""
+    """Fake peers that report configurable clock offsets."""
 
     def __init__(self) -> None:
         self.ahead_ms: dict[str, float | None] = {}
@@ -89,7 +91,7 @@ class Clocks:
         return None if ahead_ms is None else (ahead_ms, 10.0)
 
 
-def test_clocks_that_differ_are_told_of_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_clock_skew_is_logged_once_per_occurrence(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     clocks = Clocks()
     watch = ClockWatch(clocks, ManualClock())

@@ -1,11 +1,11 @@
-"""Binary search for the first message at or after a timestamp."""
+"""Tests for the binary search for the first message at or after a timestamp."""
 
 import random
 
 from broker.runtime.message_reader import first_at_or_after
 
 
-def test_time_search_finds_the_first_not_before():
+def test_time_search_finds_the_first_message_at_or_after_the_time():
     rng = random.Random(3)
     for _ in range(300):
         start = rng.randrange(5)
@@ -17,7 +17,7 @@ def test_time_search_finds_the_first_not_before():
         assert first_at_or_after(start, stop, wanted, read) == expected
 
 
-def test_time_search_ends_even_if_a_clock_went_back():
+def test_time_search_terminates_on_unsorted_timestamps():
     rng = random.Random(4)
     for _ in range(100):
         times = [rng.randrange(10) for _ in range(20)]

@@ -1,4 +1,4 @@
-"""The leader's delivery of timers against a scripted Raft and a real state machine."""
+"""Tests for timer delivery on the leader, with a fake Raft and a real state machine."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class LogEntry(NamedTuple):
 
 
 class Bench:
-    """One replica whose proposals are decided when the test says so."""
+    """A single replica whose proposals are committed on demand."""
 
     def __init__(self, directory: Path) -> None:
         self.store = StateStore.open(directory, map_bytes=1 << 20, boot_id=lambda: "b")
@@ -168,10 +168,10 @@ def run(tmp_path: Path) -> Callable[..., None]:
     return run_
 
 
-def test_nothing_is_proposed_before_its_time(run: Any) -> None:
+def test_no_timer_is_proposed_before_it_is_due(run: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5, 10, 5000)
-        await asyncio.sleep(0.03)  # longer than the delays: what counts is the wall clock
+        await asyncio.sleep(0.03)  # longer than the delays, but only the wall clock counts
         assert bench.log == []
         bench.clock.advance(0.0111)
         await bench.proposals(1)
@@ -182,7 +182,7 @@ def test_nothing_is_proposed_before_its_time(run: Any) -> None:
     run(script)
 
 
-def test_what_is_on_its_way_is_neither_proposed_again_nor_recalled(run: Any) -> None:
+def test_a_timer_in_flight_is_neither_proposed_again_nor_recalled(run: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5)
         (timer,) = bench.store.timers.find(b"U0")
@@ -198,14 +198,14 @@ def test_what_is_on_its_way_is_neither_proposed_again_nor_recalled(run: Any) -> 
     run(script)
 
 
-def test_an_unknown_outcome_is_waited_for_and_not_repeated(run: Any) -> None:
+def test_a_delivery_with_an_unknown_outcome_is_not_retried(run: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5, 2000)
         bench.clock.advance(1)
         await bench.proposals(1)
         ((body, callback),) = bench.log
         bench.log.clear()
-        callback(None, CommitTimeoutError("late"))  # but it is in the log
+        callback(None, CommitTimeoutError("late"))  # the entry is still in the log
         await asyncio.sleep(0.15)
         assert bench.log == []
         bench.apply(body)
@@ -218,7 +218,7 @@ def test_an_unknown_outcome_is_waited_for_and_not_repeated(run: Any) -> None:
 
 
 @pytest.mark.parametrize("error", [ProposalRejectedError("another"), FlowControlError("full")])
-def test_a_refusal_is_tried_again(run: Any, error: DLedgerError) -> None:
+def test_a_rejected_delivery_is_retried(run: Any, error: DLedgerError) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5)
         bench.refusal = error
@@ -233,7 +233,7 @@ def test_a_refusal_is_tried_again(run: Any, error: DLedgerError) -> None:
     run(script)
 
 
-def test_the_next_term_delivers_what_the_last_one_left(run: Any) -> None:
+def test_the_next_term_delivers_timers_left_by_the_previous_term(run: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5)
         bench.clock.advance(1)
@@ -252,7 +252,7 @@ def test_the_next_term_delivers_what_the_last_one_left(run: Any) -> None:
     run(script)
 
 
-def test_commands_of_an_earlier_term_take_no_place_in_this_one(run: Any) -> None:
+def test_commands_of_an_earlier_term_do_not_count_as_in_flight(run: Any) -> None:
     async def script(bench: Bench) -> None:
         count = delivery.COMMANDS_IN_FLIGHT_MAX * delivery.TIMERS_PER_COMMAND
         await bench.park(*[5] * count)
@@ -270,7 +270,7 @@ def test_commands_of_an_earlier_term_take_no_place_in_this_one(run: Any) -> None
     run(script)
 
 
-def test_a_cancelled_timer_is_gone(run: Any) -> None:
+def test_a_cancelled_timer_is_not_delivered(run: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5)
         (timer,) = bench.store.timers.find(b"U0")
@@ -288,7 +288,7 @@ def test_a_cancelled_timer_is_gone(run: Any) -> None:
     run(script)
 
 
-def test_timers_wait_while_writes_are_refused(run: Any) -> None:
+def test_timers_wait_while_writes_are_rejected(run: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5, 5)
         bench.is_full = True
@@ -304,7 +304,7 @@ def test_timers_wait_while_writes_are_refused(run: Any) -> None:
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_many_timers_go_by_and_by(run: Any, is_deleted: bool) -> None:
+def test_the_number_of_delivery_commands_in_flight_is_bounded(run: Any, is_deleted: bool) -> None:
     async def script(bench: Bench) -> None:
         count = 6 * delivery.TIMERS_PER_COMMAND
         await bench.park(*[5] * count)
@@ -353,7 +353,7 @@ def test_many_timers_take_several_commands(run: Any) -> None:
     run(script)
 
 
-def test_a_refused_recall_leaves_the_message_to_be_delivered(run: Any) -> None:
+def test_a_message_is_still_delivered_after_a_rejected_recall(run: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5)
         (timer,) = bench.store.timers.find(b"U0")
@@ -369,7 +369,7 @@ def test_a_refused_recall_leaves_the_message_to_be_delivered(run: Any) -> None:
     run(script)
 
 
-def test_what_the_appender_refuses_is_delivered_later(run: Any, monkeypatch: Any) -> None:
+def test_a_delivery_rejected_by_the_appender_is_retried(run: Any, monkeypatch: Any) -> None:
     async def script(bench: Bench) -> None:
         await bench.park(5)
         refusals = [FlowControlError("full")] * (delivery.COMMANDS_IN_FLIGHT_MAX + 1)

@@ -1,4 +1,4 @@
-"""Timers in the state machine: parked, delivered once, cancelled; the same on every replica."""
+"""Tests for timers in the state machine: parking, delivering once and cancelling."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def record(unique_key: str, body: bytes = b"x") -> bytes:
 
 
 class Group:
-    """Writes entries as a leader does and applies them."""
+    """A helper that encodes entries as a leader does and applies them."""
 
     def __init__(self, store: StateStore) -> None:
         self.store = store
@@ -134,7 +134,7 @@ def test_a_timer_is_delivered_once(group: Group) -> None:
     assert group.keys() == [second]
     before = group.store.digest()
     index = group.store.applied_index
-    # Whoever proposes it again, alone or with one that is still there, in whatever batch.
+    # A second delivery has no effect, alone or together with a pending timer.
     assert (
         group.apply(group.deliver(first), group.deliver(first, second))
         == [TimersDelivered(None)] * 2
@@ -142,18 +142,18 @@ def test_a_timer_is_delivered_once(group: Group) -> None:
     assert group.store.applied_index == index + 2
     assert group.store.queue_bounds(REAL_ID, 0) == (0, 1)
     assert group.keys() == [second]
-    assert group.store.digest() != before  # the applied index is a part of it
+    assert group.store.digest() != before  # the digest includes the applied index
     assert group.store.timers.find(b"U100") == []
 
 
-def test_twice_within_one_transaction(group: Group) -> None:
+def test_a_timer_is_delivered_once_within_one_transaction(group: Group) -> None:
     (key,) = group.park(100)
     once, again = group.deliver(key), group.deliver(key)
     assert group.apply(once, again) == [TimersDelivered(MessagesApplied()), TimersDelivered(None)]
     assert group.store.queue_bounds(REAL_ID, 0) == (0, 1)
 
 
-def test_parked_and_delivered_within_one_transaction(group: Group) -> None:
+def test_a_timer_can_be_parked_and_delivered_in_one_transaction(group: Group) -> None:
     message = EncodedMessage(record("U1"), 100)
     parked = group.messages(SCHEDULE_ID, message)
     key = timer_key(100, group.places[0])
@@ -162,7 +162,7 @@ def test_parked_and_delivered_within_one_transaction(group: Group) -> None:
     assert group.store.timers.find(b"U1") == []
 
 
-def test_what_is_cancelled_is_not_delivered(group: Group) -> None:
+def test_a_cancelled_timer_is_not_delivered(group: Group) -> None:
     first, second = group.park(100, 200)
     assert group.apply(encode_cancel([first, timer_key(5, 5)])) == [TimersCancelled((first,))]
     assert group.apply(encode_cancel([first]), group.deliver(first)) == [
@@ -172,7 +172,7 @@ def test_what_is_cancelled_is_not_delivered(group: Group) -> None:
     assert group.keys() == [second]
 
 
-def test_a_topic_deleted_meanwhile_takes_the_message_with_it(group: Group) -> None:
+def test_a_delivery_to_a_deleted_topic_discards_the_timer(group: Group) -> None:
     (key,) = group.park(100)
     body = group.deliver(key)
     results = group.apply(encode_delete_topic("t"), body)
@@ -180,7 +180,7 @@ def test_a_topic_deleted_meanwhile_takes_the_message_with_it(group: Group) -> No
     assert group.keys() == []
 
 
-def test_large_messages_wait_too(group: Group) -> None:
+def test_large_messages_can_be_delayed(group: Group) -> None:
     body = bytes(4 * 1024 * 1024)
     parked = group.messages(SCHEDULE_ID, EncodedMessage(record("U1", body), 100))
     group.apply(parked)
@@ -188,7 +188,7 @@ def test_large_messages_wait_too(group: Group) -> None:
     assert len(timer.stored) > len(body)
 
 
-def test_timers_survive_the_process(tmp_path: Path) -> None:
+def test_timers_survive_a_crash(tmp_path: Path) -> None:
     store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
     group = Group(store)
     group.apply(encode_put_topic(TopicConfig(name=SCHEDULE_TOPIC)))

@@ -1,4 +1,4 @@
-"""Where consumers stand in a topic that is created again, and in queues that come later."""
+"""Tests for topic generations: queue offsets continue when a topic is re-created."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def topic(name="t", queues=2, **changes):
 
 
 def messages(machine, queue_id, count, name="t"):
-    """A command that stores messages at the end of a queue, as a leader makes it."""
+    """Encode a command that appends messages to a queue, as a leader would."""
     topic_id = machine.store.topic(name).topic_id
     builder = MessagesBuilder()
     builder.add(topic_id, queue_id, Part(topic_id, [EncodedMessage(bytes(100), 1, b"")] * count))
@@ -40,7 +40,7 @@ def bounds(machine, queue_count=2, name="t"):
     return [machine.store.queue_bounds(topic_id, number) for number in range(queue_count)]
 
 
-def test_queues_of_a_topic_created_again_begin_behind_the_old_ones(machine):
+def test_queues_of_a_recreated_topic_start_after_the_old_offsets(machine):
     machine.apply(topic())
     machine.apply(messages(machine, 0, 33))
     machine.apply(encode_delete_topic("t"), topic())
@@ -54,7 +54,7 @@ def test_queues_of_a_topic_created_again_begin_behind_the_old_ones(machine):
     assert bounds(machine) == [(128, 128), (0, 0)], "also the third time"
 
 
-def test_a_queue_that_comes_back_later_begins_behind_the_old_one_too(machine):
+def test_a_queue_added_back_later_also_starts_after_its_old_offsets(machine):
     machine.apply(topic())
     machine.apply(messages(machine, 1, 1))
     machine.apply(encode_delete_topic("t"), topic(queues=1), topic(queues=2))
@@ -63,7 +63,7 @@ def test_a_queue_that_comes_back_later_begins_behind_the_old_one_too(machine):
     assert topic_generations.first_offset(machine.store.rows, "t", 2) == 0
 
 
-def test_the_groups_of_the_old_life_are_remembered(machine):
+def test_consumer_groups_of_the_previous_generation_are_recorded(machine):
     machine.apply(topic())
     machine.apply(messages(machine, 0, 5))
     machine.apply(encode_commit_offsets([("g", "t", 0, 5), ("h", "t", 0, 5)]))
@@ -74,7 +74,7 @@ def test_the_groups_of_the_old_life_are_remembered(machine):
     assert topic_generations.lives_of(machine.store.rows, "t").groups == [], "only of the last life"
 
 
-def test_before_all_replicas_know_of_it_everything_is_as_it_was(tmp_path):
+def test_at_level_0_a_recreated_topic_starts_at_offset_zero(tmp_path):
     machine = Machine(tmp_path, level=0)
     machine.apply(topic())
     machine.apply(messages(machine, 0, 5))
@@ -83,7 +83,7 @@ def test_before_all_replicas_know_of_it_everything_is_as_it_was(tmp_path):
     machine.store.close()
 
 
-def test_the_oldest_of_too_many_deleted_topics_is_forgotten(machine, monkeypatch):
+def test_the_oldest_deleted_topic_is_evicted_at_the_limit(machine, monkeypatch):
     monkeypatch.setattr(topic_generations, "LIVES_MAX", 2)
     for name in ("c", "b", "a"):
         machine.apply(topic(name))
@@ -93,9 +93,7 @@ def test_the_oldest_of_too_many_deleted_topics_is_forgotten(machine, monkeypatch
     assert [bounds(machine, 1, name) for name in "abc"] == [[(32, 32)], [(32, 32)], [(0, 0)]]
 
 
-def test_topics_that_are_gone_for_long_are_forgotten_before_those_that_came_back(
-    machine, monkeypatch
-):
+def test_deleted_topics_are_evicted_before_recreated_topics(machine, monkeypatch):
     monkeypatch.setattr(topic_generations, "LIVES_MAX", 2)
     names = ("back", "gone", "last")
     for name in names:

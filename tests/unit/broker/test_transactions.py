@@ -1,4 +1,4 @@
-"""Transactions as replicated state: opened with the half message, ended once with the real one."""
+"""Tests for replicated transaction state: a half message opens it and it ends once."""
 
 import time
 
@@ -39,7 +39,7 @@ HALF, REAL = 1, 2
 
 
 class Log:
-    """Writes commands as a leader does."""
+    """A helper that encodes commands as a leader does."""
 
     def __init__(self):
         self.offset = 0
@@ -84,7 +84,7 @@ def committing(log, half_offset, now_ms=2000):
     return log.messages(now_ms, (REAL, end_rider(half_offset, Outcome.COMMITTED)))
 
 
-def test_open_then_commit(machine, log):
+def test_a_commit_ends_the_transaction_and_stores_the_message(machine, log):
     machine.apply(opening(log), opening(log, group="other"))
     half = open_half(machine.store.rows, 1)
     assert (half.group, half.stored_ms, half.due_ms, half.checks) == ("other", 1000, 7000, 0)
@@ -105,7 +105,7 @@ def test_rolling_back_stores_nothing_and_happens_once(machine, log):
     assert machine.store.queue_bounds(REAL, 0) == (0, 0)
 
 
-def test_due_ones_come_in_order_and_are_put_off(machine, log):
+def test_due_half_messages_are_ordered_and_rescheduled_after_a_check(machine, log):
     machine.apply(*(opening(log, immunity_ms=ms) for ms in (5000, 1000, 3000)))
     rows = machine.store.rows
     assert due_halves(rows, 1999, 10) == []
@@ -133,14 +133,14 @@ def test_a_half_message_is_kept_until_its_transaction_ends(machine, log):
     assert [kept_message(rows, n) for n in (0, 2)] == [None, None]
 
 
-def test_a_void_rider_leaves_the_transaction_open(machine, log):
+def test_a_commit_to_a_deleted_topic_leaves_the_transaction_open(machine, log):
     machine.apply(opening(log))
     command = committing(log, 0)
     machine.apply(encode_delete_topic("real"), command)
     assert open_half(machine.store.rows, 0) is not None, "its message was not stored"
 
 
-def test_ends_are_forgotten_after_an_hour(machine, log):
+def test_outcomes_are_removed_after_an_hour(machine, log):
     for number in range(30):
         machine.apply(opening(log))
         machine.apply(EndHalves(5000, [(number, Outcome.ROLLED_BACK)]))
@@ -183,7 +183,7 @@ def test_malformed_commands_are_never_skipped(log, cut):
         decode_riders(b"\x32\x02" + command[2:])
 
 
-def test_riders_that_end_elsewhere_than_their_head_says_are_never_skipped(log):
+def test_attached_commands_with_a_wrong_total_size_are_rejected(log):
     command = opening(log)
     type_, version, count, size = HEAD.unpack_from(command)
     for other in (size - 1, size + 1):
@@ -191,12 +191,12 @@ def test_riders_that_end_elsewhere_than_their_head_says_are_never_skipped(log):
             decode_riders(HEAD.pack(type_, version, count, other) + command[HEAD.size :])
 
 
-def test_transactions_move_the_clock_of_the_group(machine, log):
+def test_transactions_advance_the_group_clock(machine, log):
     machine.apply(opening(log, now_ms=5000))
     assert clock_ms(machine.store.rows) == 5000
 
 
-def test_riders_are_as_large_as_they_say(log):
+def test_an_attached_command_reports_its_size_and_round_trips(log):
     rider = Rider(1, b"abc")
     assert rider.size_bytes == RIDER.size + 3
     (read,), messages = decode_riders(opening(log, group="g"))
@@ -204,7 +204,7 @@ def test_riders_are_as_large_as_they_say(log):
     assert messages[0] == 0x10
 
 
-def test_what_is_a_half_message():
+def test_a_half_message_is_recognized_by_flag_or_property():
     assert is_half(4, "")
     assert is_half(0, "TRAN_MSG\x01true\x02")
     assert not is_half(0, "TRAN_MSG\x01false\x02")
@@ -212,7 +212,7 @@ def test_what_is_a_half_message():
     assert not is_half(8, "")
 
 
-def test_properties_of_half_messages():
+def test_half_message_properties_are_completed_and_validated():
     raw, group, immunity = half_properties(
         "REAL_TOPIC\x01evil\x02a\x011\x02", topic="t", queue_id=3, producer_group="pg"
     )
@@ -242,11 +242,11 @@ def test_properties_of_half_messages():
 def test_a_half_message_cannot_be_delayed(delay):
     with pytest.raises(MessageRejectedError, match="cannot be delayed"):
         half_properties(f"a\x011\x02{delay}\x02", topic="t", queue_id=0, producer_group="p")
-    level_none = "DELAY\x010\x02"  # what a client writes that sets "no delay"
+    level_none = "DELAY\x010\x02"  # a client's encoding of "no delay"
     assert half_properties(level_none, topic="t", queue_id=0, producer_group="p")[1] == "p"
 
 
-def test_ending_many_at_once_costs_each_as_much_as_ending_few(tmp_path):
+def test_the_cost_per_commit_does_not_grow_with_the_batch_size(tmp_path):
     def cost(count):
         machine, log = Machine(tmp_path / f"{len(list(tmp_path.iterdir()))}"), Log()
         machine.apply(*(encode_put_topic(TopicConfig(name=name)) for name in ("half", "real")))
@@ -259,5 +259,5 @@ def test_ending_many_at_once_costs_each_as_much_as_ending_few(tmp_path):
         machine.store.close()
         return took / count
 
-    # Were it more for each, it would be ten times as much, and not only now and then.
+    # Quadratic cost would make each commit ten times as slow, in every attempt.
     assert any(cost(3000) < 4 * cost(300) for _ in range(5))

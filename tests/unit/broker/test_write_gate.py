@@ -1,4 +1,4 @@
-"""The write gate rejects writes and names the reason."""
+"""Tests for the write gate, which rejects writes and names the reason."""
 
 import pytest
 
@@ -19,7 +19,7 @@ class Leadership:
     full_replicas: tuple[str, ...] = ()
 
 
-def test_the_gate_names_why_a_write_is_refused():
+def test_the_gate_names_the_reason_for_rejecting_a_write():
     raft = Leadership()
     gate = WriteGate(raft, disk_free_min_bytes=100, pending_bytes_max=50)
     gate.check()
