@@ -1,4 +1,4 @@
-"""The benches run and report; figures are compared by people, in one run."""
+"""Smoke tests for `dledger bench` and the benchmark scripts; speed is not asserted."""
 
 import argparse
 import asyncio
@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def script(name, *arguments):
-    """Runs one of the benchmarks, with real processes; returns how it ended."""
+    """Run a script from benchmarks/ in a subprocess and return the completed process."""
     command = [sys.executable, str(ROOT / "benchmarks" / name), *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=280)
 
@@ -30,7 +30,7 @@ def cluster():
         yield cluster
 
 
-def test_every_case_reports(cluster, capsys):
+def test_every_case_reports_results(cluster, capsys):
     counts = ["--messages", "200", "--rate", "400", "--batch", "20", "--groups", "2"]
     assert run(["bench", "--nameserver", cluster.nameserver, *counts, "--json"]) == 0
     results = {entry["case"]: entry for entry in json.loads(capsys.readouterr().out)}
@@ -40,7 +40,7 @@ def test_every_case_reports(cluster, capsys):
         "latency": 10,
         "paced": 20,
         "end-to-end": 20,
-        # What the cases before have left: theirs, and one to connect in each.
+        # The messages of the earlier cases, plus four that were sent to connect.
         "read": 200 + 200 + 10 + 20 + 20 + 4,
         "raw": 200 + 200 + 10 + 20 + 20 + 4,
         "fan-out": 2 * 40,
@@ -50,12 +50,12 @@ def test_every_case_reports(cluster, capsys):
     assert all(0 < results[name]["p50_ms"] <= results[name]["max_ms"] for name in timed)
 
 
-def test_a_case_that_does_not_exist_is_refused(capsys):
+def test_an_unknown_case_is_rejected(capsys):
     assert run(["bench", "nope"]) == 2
     assert "end-to-end" in capsys.readouterr().err
 
 
-def test_large_bodies_travel_as_large_as_they_are(cluster):
+def test_large_bodies_are_stored_at_full_size(cluster):
     async def stored_bytes():
         async with AsyncPullConsumer("sizes", nameserver=cluster.nameserver) as consumer:
             for queue in await consumer.queues("large"):
@@ -68,10 +68,10 @@ def test_large_bodies_travel_as_large_as_they_are(cluster):
     load = ["--topic", "large", "--size", "65536", "--messages", "4"]
     assert run(["bench", "send", "--nameserver", cluster.nameserver, *load]) == 0
     sizes = asyncio.run(run_all())
-    assert len(sizes) == 5 and min(sizes) > 65536  # and one to connect
+    assert len(sizes) == 5 and min(sizes) > 65536  # includes the message sent to connect
 
 
-def test_single_sends_go_over_several_connections(cluster):
+def test_single_sends_use_several_connections(cluster):
     async def send():
         address = await single_send_throughput.leader_of(cluster.nameserver, "single", 2)
         shape = argparse.Namespace(queues=2, size=16, messages=60, window=20)
@@ -82,7 +82,7 @@ def test_single_sends_go_over_several_connections(cluster):
     assert asyncio.run(send())["messages_per_s"] > 0
 
 
-def test_chosen_rows_of_the_table_report(tmp_path):
+def test_the_table_script_reports_the_selected_rows(tmp_path):
     out = tmp_path / "bench.json"
     page = tmp_path / "performance.md"
     page.write_text("before\n<!-- table: begin -->\nstale\n<!-- table: end -->\nafter\n")
@@ -105,13 +105,13 @@ def test_chosen_rows_of_the_table_report(tmp_path):
     assert "| read a backlog, 128 B | messages/s |" in text
 
 
-def test_a_row_that_does_not_exist_is_refused():
+def test_an_unknown_row_is_rejected():
     done = script("table.py", "--rows", "nope")
     assert done.returncode == 2
     assert "send-128" in done.stderr
 
 
-def test_experiments_on_growth_report_and_draw(tmp_path):
+def test_growth_experiments_write_results_and_plots(tmp_path):
     out = tmp_path / "build" / "growth.json"
     where = ["--out", str(out), "--directory", str(tmp_path)]
     done = script("growth.py", "--quick", "--only", "size,retention", *where)
@@ -127,11 +127,11 @@ def test_experiments_on_growth_report_and_draw(tmp_path):
     pictures = set(re.findall(r"\]\((.*?)\)", page.read_text()))
     assert {"size.svg", "retention-pauses.svg", "retention-space.svg"} <= pictures
     assert all((page.parent / name).is_file() for name in pictures)
-    # What clusters have written is gone.
+    # The clusters' data directories were removed.
     assert not list(tmp_path.glob("dledger-growth-*"))
 
 
-def test_an_experiment_that_does_not_exist_is_refused():
+def test_an_unknown_experiment_is_rejected():
     done = script("growth.py", "--only", "nope")
     assert done.returncode == 2
     assert "connections" in done.stderr

@@ -1,4 +1,4 @@
-"""The example project for Django sends its mail by a task."""
+"""Tests for the Django example project, which sends mail from a Celery task."""
 
 import sys
 from pathlib import Path

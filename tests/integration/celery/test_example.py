@@ -1,4 +1,7 @@
-"""The example shop sells. Has a file of its own: workers of one process share an event loop."""
+"""Tests for the Celery shop example.
+
+This is a separate module because Celery workers in one process share an event loop.
+"""
 
 import runpy
 from pathlib import Path
@@ -10,7 +13,7 @@ from tests.support.celery_workers import start_worker
 SHOP = Path(__file__).resolve().parents[3] / "examples" / "celery" / "shop.py"
 
 
-def test_the_example_shop_sells(monkeypatch):
+def test_the_shop_example_completes_an_order(monkeypatch):
     with LocalCluster(replicas=1) as cluster:
         monkeypatch.setenv("SHOP_BROKER", f"dledger://{cluster.nameserver}/shop")
         shop = SimpleNamespace(**runpy.run_path(str(SHOP)))

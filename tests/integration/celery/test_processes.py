@@ -1,4 +1,4 @@
-"""`celery worker` as a process, with each pool: leaders that die, and the ways in which it ends."""
+"""Tests for `celery worker` subprocesses: pools, leader failover and shutdown."""
 
 import contextlib
 import os
@@ -56,7 +56,7 @@ def fatal():
 
 
 class Shop:
-    """An application with queues of its own."""
+    """A Celery application with its own queues and worker processes."""
 
     def __init__(self, cluster, folder):
         (folder / "tasks.py").write_text(TASKS)
@@ -102,11 +102,11 @@ def cluster():
 def shop(cluster, tmp_path):
     with contextlib.closing(Shop(cluster, tmp_path)) as shop:
         yield shop
-    cluster.restart()  # what a test that failed has left down
+    cluster.restart()  # a failed test may have left replicas down
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "eventlet"])
-def test_a_worker_outlives_leaders_and_finishes_its_task_when_told_to_end(cluster, shop, pool):
+def test_a_worker_survives_failovers_and_finishes_its_task_on_sigterm(cluster, shop, pool):
     worker = shop.start_worker(pool)
     shop.app.send_task("long")
     shop.wait_for("began")
@@ -127,11 +127,11 @@ def test_a_worker_outlives_leaders_and_finishes_its_task_when_told_to_end(cluste
 
 
 @pytest.mark.parametrize("how", [signal.SIGQUIT, signal.SIGKILL], ids=["cold", "killed"])
-def test_a_task_that_is_broken_off_goes_to_another_worker(shop, how):
+def test_an_interrupted_task_is_redelivered_to_another_worker(shop, how):
     worker = shop.start_worker("prefork", lease_s=3)
     shop.app.send_task("long")
     shop.wait_for("began")
-    # Celery waits for the end of a task of whose beginning its main process has not heard yet.
+    # Celery lets a task finish if the main process does not yet know that it started.
     inspect = shop.app.control.inspect(timeout=10, limit=1)
     wait_until(lambda: any((inspect.active() or {}).values()), "the task is active")
     (os.killpg if how is signal.SIGKILL else os.kill)(worker.pid, how)
@@ -142,7 +142,7 @@ def test_a_task_that_is_broken_off_goes_to_another_worker(shop, how):
     shop.wait_for("ended")
 
 
-def test_a_task_that_kills_its_process_becomes_a_dead_letter(cluster, shop):
+def test_a_task_that_kills_its_process_is_dead_lettered(cluster, shop):
     shop.start_worker("prefork")
     shop.app.send_task("fatal")
     dead = f"%DLQ%{shop.name}|celery"

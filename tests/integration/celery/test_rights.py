@@ -1,4 +1,4 @@
-"""What Celery's processes need of a cluster that knows its users."""
+"""Tests for the permissions that Celery producers and workers require."""
 
 import kombu
 import pytest
@@ -15,7 +15,7 @@ def connection(user):
     return kombu.Connection(f"dledger://{name}:{secret}@{nameserver}")
 
 
-def test_who_sends_needs_the_topic_and_who_works_the_group_too(tmp_path):
+def test_producers_need_topic_permission_and_workers_also_group_permission(tmp_path):
     got = []
     with cluster_with_users(tmp_path, replicas=1) as rights:
         with Admin(**rights.own) as admin:

@@ -1,4 +1,4 @@
-"""A Celery worker on a cluster in this process: tasks, times, control, and what is left behind."""
+"""Tests for the Celery transport with an in-process worker and cluster."""
 
 import json
 import time
@@ -37,7 +37,7 @@ def app(cluster):
         task_acks_late=True,
         broker_transport_options={"visibility_timeout": 3},
     )
-    seen = {}  # tasks are not shared: this may be set up again in the same process
+    seen = {}  # Tasks use shared=False because this fixture may run twice in one process.
 
     @app.task(name="add", shared=False)
     def add(a, b):
@@ -79,7 +79,7 @@ def test_a_countdown_waits_in_the_broker(app):
     assert result.get(timeout=DEADLINE_S) - began >= 2
 
 
-def test_waiting_tasks_are_listed_and_revoked_for_good(app, monkeypatch):
+def test_delayed_tasks_can_be_listed_and_permanently_revoked(app, monkeypatch):
     marked = []
     backend = type(app.backend)
     monkeypatch.setattr(
@@ -99,7 +99,7 @@ def waiting(app):
     return json.loads(ran.output)["tasks"]
 
 
-def test_a_task_waits_on_that_is_due_later_than_brokers_let_it_wait(app, monkeypatch):
+def test_a_countdown_beyond_the_maximum_broker_delay_is_honored(app, monkeypatch):
     monkeypatch.setattr(payload, "WAIT_MAX_S", 0.5)
     monkeypatch.setattr(payload, "EARLY_S", 0.3)
     began = time.time()
@@ -110,7 +110,7 @@ def test_a_task_that_takes_longer_than_the_lease_runs_once(app):
     assert app.tasks["count"].delay(4).get(timeout=DEADLINE_S) == 1
 
 
-def test_a_rejected_task_comes_again_or_is_a_dead_letter(app, cluster):
+def test_a_rejected_task_is_requeued_or_dead_lettered(app, cluster):
     assert app.tasks["refuse"].delay(True).get(timeout=DEADLINE_S) == 3
     lost = app.tasks["refuse"].delay(False)
     with Admin(nameserver=cluster.nameserver) as admin:
@@ -123,7 +123,7 @@ def dead_letters(admin, group):
     return topic in admin.topics() and sum(found.offset_max for found in admin.bounds(topic))
 
 
-def test_control_commands_and_events_leave_nothing_behind(app, cluster, caplog):
+def test_control_commands_and_events_do_not_leak_topics(app, cluster, caplog):
     with Admin(nameserver=cluster.nameserver) as admin:
         [name] = wait_until(lambda: app.control.inspect(timeout=1).ping())
         before = admin.topics()
@@ -161,7 +161,7 @@ def test_purge_and_size(app):
             queue.get_nowait()
 
 
-def test_a_batch_is_sent_at_once_or_not_at_all(app):
+def test_a_publish_batch_is_sent_on_exit_and_discarded_on_error(app):
     with app.connection() as connection, connection.SimpleQueue("batched") as queue:
         with queue.producer.batch():
             for number in range(100):
@@ -223,7 +223,7 @@ def test_a_message_without_routing_information_is_delivered(cluster):
         message.ack()
 
 
-def test_what_is_urgent_comes_first(app):
+def test_higher_priority_messages_are_delivered_first(app):
     with app.connection() as connection:
         queue = connection.SimpleQueue("urgent", queue_opts={"max_priority": 9})
         for priority in (3, 9, 0, 3):
@@ -234,7 +234,7 @@ def test_what_is_urgent_comes_first(app):
             message.ack()
 
 
-def test_a_queue_says_how_often_a_message_is_given_out(app, cluster):
+def test_a_message_is_dead_lettered_at_the_queue_delivery_limit(app, cluster):
     with app.connection() as connection:
         queue = connection.SimpleQueue("limited", queue_args={"x-delivery-limit": 2})
         queue.put("kills its worker")
@@ -246,7 +246,7 @@ def test_a_queue_says_how_often_a_message_is_given_out(app, cluster):
         wait_until(lambda: dead_letters(admin, "limited") == 1)
 
 
-def test_what_a_connection_has_not_acknowledged_goes_to_others(cluster):
+def test_unacked_messages_are_redelivered_after_the_connection_closes(cluster):
     name = f"q-{uuid.uuid4()}"
     with kombu.Connection(f"dledger://{cluster.nameserver}") as one:
         one.SimpleQueue(name).put("x")
@@ -259,7 +259,7 @@ def test_what_a_connection_has_not_acknowledged_goes_to_others(cluster):
         again.ack()
 
 
-def test_nobody_answers():
+def test_an_unreachable_nameserver_raises_a_connection_error():
     address = f"127.0.0.1:{free_port()}"
     connection = kombu.Connection(f"dledger://{address}")
     with pytest.raises(connection.connection_errors, match=address):
@@ -277,8 +277,8 @@ def test_tasks_sent_without_confirmation_all_run(app):
     assert [result.get(timeout=DEADLINE_S) for result in results] == list(range(1, 31))
 
 
-def test_a_queue_bound_to_anothers_exchange_gets_only_what_is_published_there(app):
-    """As Celery's `task_queues` without exchanges are: its tasks are sent to a queue by name."""
+def test_a_queue_on_a_shared_exchange_skips_messages_sent_to_another_by_name(app):
+    """Celery binds `task_queues` without exchanges this way, and sends tasks by queue name."""
     exchange = Exchange("shared", "direct")
     queues = [Queue(name, exchange, "shared") for name in ("shared", "beside")]
     with app.connection() as connection:

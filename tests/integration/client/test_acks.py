@@ -1,4 +1,7 @@
-"""Messages that are processed when the program says so; see also the model of consumers."""
+"""Tests for manual acknowledgement and pausing in the push consumer.
+
+See also the model-based consumer tests in tests/property/client.
+"""
 
 import asyncio
 import copy
@@ -14,7 +17,7 @@ from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
 
-def test_the_offset_follows_acknowledgements_in_any_order():
+def test_out_of_order_acks_commit_only_the_contiguous_prefix():
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 6)
@@ -29,7 +32,7 @@ def test_the_offset_follows_acknowledgements_in_any_order():
                 assert [reader.ack(message) for message in held[:0:-1]] == [True] * 5
                 await reader.commit()
                 assert committed(cluster) == {0: 0}
-                assert reader.ack(copy.copy(held[0]))  # one that has been in another process, say
+                assert reader.ack(copy.copy(held[0]))  # a copy, as from another process
                 assert not reader.ack(held[0])
                 await reader.commit()
                 assert committed(cluster) == {0: 6}
@@ -59,7 +62,7 @@ def test_closing_waits_for_other_threads_to_acknowledge():
         worker.join()
 
 
-def test_what_nobody_acknowledges_comes_to_the_next_member(caplog):
+def test_unacked_messages_are_redelivered_to_the_next_member(caplog):
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 4)
@@ -67,7 +70,7 @@ def test_what_nobody_acknowledges_comes_to_the_next_member(caplog):
                 messages = [await reader.poll(20) for _ in range(3)]
                 assert reader.ack(messages[0]) and reader.ack(messages[2])
             assert committed(cluster) == {0: 1}
-            assert not reader.ack(messages[1])  # too late
+            assert not reader.ack(messages[1])  # the consumer is closed
             async with consumer(cluster) as reader:
                 assert [int((await reader.poll(20)).body) for _ in range(3)] == [1, 2, 3]
 
@@ -79,7 +82,7 @@ def test_what_nobody_acknowledges_comes_to_the_next_member(caplog):
     )
 
 
-def test_a_message_is_refused_from_outside_its_handler():
+def test_a_message_can_be_nacked_outside_a_handler():
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 2)
@@ -97,7 +100,7 @@ def test_a_message_is_refused_from_outside_its_handler():
     asyncio.run(main())
 
 
-def test_only_who_asked_for_it_acknowledges():
+def test_ack_and_nack_require_manual_ack():
     with running(1) as cluster, sync_consumer(cluster) as reader:
         message = reader.poll(20)
         for call in (reader.ack, reader.nack):
@@ -106,7 +109,7 @@ def test_only_who_asked_for_it_acknowledges():
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-def test_a_paused_consumer_hands_out_nothing_and_closes(ordered):
+def test_a_paused_consumer_delivers_nothing_and_can_be_closed(ordered):
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 5)
@@ -131,7 +134,7 @@ def test_a_paused_consumer_hands_out_nothing_and_closes(ordered):
     asyncio.run(main())
 
 
-def test_a_thread_waits_while_another_has_paused_its_consumer():
+def test_poll_blocks_while_paused_until_resume_or_close():
     with running(3) as cluster, sync_consumer(cluster) as reader:
         assert reader.poll(20).body == b"0"
         reader.pause()

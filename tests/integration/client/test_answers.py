@@ -1,4 +1,4 @@
-"""What our consumers tell admin tools about themselves, asked through a broker."""
+"""Tests for the push consumer's handling of admin requests forwarded by a broker."""
 
 import asyncio
 import contextlib
@@ -20,7 +20,10 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 @contextlib.asynccontextmanager
 async def consuming(tmp_path, handler, **settings):
-    """A consumer at work on ten messages, its id, their ids, and a raw client of the leader."""
+    """Run a consumer on ten messages.
+
+    Yield the consumer, its client ID, the send results and a raw client of the leader.
+    """
     async with cluster(tmp_path, count=1) as group:
         await group.create_topic("t", queues=2)
         async with group.producer() as producer:
@@ -37,14 +40,14 @@ async def consuming(tmp_path, handler, **settings):
 
 
 async def offset_id(client, sent):
-    """Returns the id by which brokers find a message."""
+    """Return the offset message ID of a sent message."""
     ext = {"topic": "t", "key": sent.message_id, "maxNum": 1, "beginTimestamp": 0}
     ext |= {"endTimestamp": 2**62, "_UNIQUE_KEY_QUERY": "true"}
     answer = await client.call(RequestCode.QUERY_MESSAGE, ext)
     return decode_stored(answer.body).offset_message_id
 
 
-def test_a_consumer_says_what_it_holds(tmp_path):
+def test_a_consumer_reports_its_assigned_queues_and_offsets(tmp_path):
     seen = []
 
     async def handler(message):
@@ -74,7 +77,7 @@ def test_a_consumer_says_what_it_holds(tmp_path):
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_one_message_out_of_turn(tmp_path, fails):
+def test_consume_message_directly_calls_the_handler_and_keeps_the_offset(tmp_path, fails):
     seen = []
 
     async def handler(message):
@@ -107,7 +110,7 @@ def test_one_message_out_of_turn(tmp_path, fails):
     asyncio.run(run())
 
 
-def test_an_ordered_consumer_takes_nothing_out_of_turn(tmp_path):
+def test_an_ordered_consumer_rejects_consume_message_directly(tmp_path):
     seen = []
 
     async def handler(message):
@@ -126,8 +129,8 @@ def test_an_ordered_consumer_takes_nothing_out_of_turn(tmp_path):
     asyncio.run(run())
 
 
-def test_an_older_commit_that_comes_late_does_not_last(tmp_path):
-    """An earlier owner of the queue sent it, and its network was cut just then."""
+def test_the_queue_owner_overwrites_a_late_stale_commit(tmp_path):
+    """The stale commit comes from a previous owner and was delayed by a partition."""
 
     async def handler(_message):
         pass

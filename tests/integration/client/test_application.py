@@ -1,4 +1,4 @@
-"""Services that are told to end: by SIGTERM, by Ctrl-C, by their own handlers."""
+"""Tests for `Application` and `AsyncApplication` shutdown by signal, handler or `stop()`."""
 
 import asyncio
 import threading
@@ -12,7 +12,7 @@ from tests.support.consuming import committed, consumer, fill, running, sync_con
 from tests.support.fake_cluster import FakeCluster
 from tests.support.programs import run_program, stored
 
-# Ten messages; the signal comes in the middle of the fifth, and its handler still sends.
+# Each program sends ten messages. The fifth handler call receives the signal and then sends.
 SERVICES = {
     "threads": """
 app = Application()
@@ -77,15 +77,15 @@ def cluster():
 
 
 @pytest.mark.parametrize(("kind", "number"), [("threads", "SIGTERM"), ("asyncio", "SIGINT")])
-def test_a_signal_ends_a_service_in_order(cluster, kind, number):
+def test_a_signal_shuts_the_application_down_gracefully(cluster, kind, number):
     topic = f"{kind}-{number}"
     program = SERVICES[kind].replace("NUMBER", number) + CHECK
     [told] = run_program(cluster, topic, program, queue_count=2, first="import signal\n")
-    assert told in ([5, "5"], [5, "answer"])  # of the other queue
+    assert told in ([5, "5"], [5, "answer"])  # "answer" comes from the other queue
     assert stored(cluster, topic) == 15
 
 
-def test_it_ends_with_its_handlers_and_says_what_they_died_of():
+def test_system_exit_in_a_handler_stops_the_application_and_propagates():
     with running(3) as cluster:
         app, seen = Application(), []
         producer = app.use(Producer(nameserver=cluster.nameserver))
@@ -102,7 +102,7 @@ def test_it_ends_with_its_handlers_and_says_what_they_died_of():
         assert "closed" in repr(producer)
 
 
-def test_asyncio_ends_when_its_consumers_do():
+def test_an_async_application_exits_when_its_consumers_stop():
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 3)
@@ -124,7 +124,7 @@ def test_asyncio_ends_when_its_consumers_do():
     asyncio.run(main())
 
 
-def test_one_in_another_thread_is_stopped_from_this_one():
+def test_an_application_can_be_stopped_from_another_thread():
     with running(3) as cluster:
         app, begun = Application(), threading.Event()
         app.consume(sync_consumer(cluster), lambda _: begun.set())
@@ -138,7 +138,7 @@ def test_one_in_another_thread_is_stopped_from_this_one():
             app.consume_batches(sync_consumer(cluster), print, count_max=0)
 
 
-def test_what_cannot_start_leaves_nothing_running():
+def test_a_failed_start_closes_the_other_clients():
     with running(1) as cluster:
         app = Application()
         producer = app.use(Producer(nameserver=cluster.nameserver))

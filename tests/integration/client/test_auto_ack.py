@@ -1,4 +1,4 @@
-"""Whose a message is, and when it counts as processed, whatever a program does around it."""
+"""Tests for automatic acknowledgement in loops, tasks, threads and handlers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-def test_a_message_that_broke_its_loop_comes_again_in_the_next(ordered: bool) -> None:
+def test_an_exception_in_an_async_loop_redelivers_the_message(ordered: bool) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 10)
@@ -46,7 +46,7 @@ def test_a_message_that_broke_its_loop_comes_again_in_the_next(ordered: bool) ->
     asyncio.run(main())
 
 
-def test_so_it_does_in_a_program_without_a_loop() -> None:
+def test_an_exception_in_a_blocking_loop_redelivers_the_message() -> None:
     with running(10) as cluster:
         seen: list[int] = []
         with sync_consumer(cluster, commit_interval_s=0.01) as reader:
@@ -65,7 +65,7 @@ def test_so_it_does_in_a_program_without_a_loop() -> None:
         assert committed(cluster) == {0: 10}
 
 
-def test_a_message_that_breaks_every_loop_goes_the_way_of_failed_ones() -> None:
+def test_a_message_that_fails_in_every_loop_is_sent_back_to_the_broker() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 4)
@@ -83,7 +83,7 @@ def test_a_message_that_breaks_every_loop_goes_the_way_of_failed_ones() -> None:
     asyncio.run(main())
 
 
-def test_breaking_off_after_each_message_reads_them_all() -> None:
+def test_breaking_after_each_message_delivers_every_message_once() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 100)
@@ -99,7 +99,7 @@ def test_breaking_off_after_each_message_reads_them_all() -> None:
     asyncio.run(main())
 
 
-def test_an_inner_loop_does_not_end_the_message_of_the_outer_one() -> None:
+def test_an_inner_loop_does_not_ack_the_message_of_the_outer_loop() -> None:
     with running(6) as cluster, sync_consumer(cluster) as reader:
         for first in reader:
             for message in reader:
@@ -117,7 +117,7 @@ def test_an_inner_loop_does_not_end_the_message_of_the_outer_one() -> None:
 # --- tasks ----------------------------------------------------------------------------------------
 
 
-def test_a_task_ends_its_own_messages_only() -> None:
+def test_a_task_acks_only_its_own_messages() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 6)
@@ -147,7 +147,7 @@ def test_a_task_ends_its_own_messages_only() -> None:
     asyncio.run(main())
 
 
-def test_leaving_the_consumer_ends_the_messages_of_no_other_task() -> None:
+def test_closing_the_consumer_does_not_ack_messages_of_other_tasks() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 6)
@@ -170,7 +170,7 @@ def test_leaving_the_consumer_ends_the_messages_of_no_other_task() -> None:
 
 
 @pytest.mark.parametrize("how", ["cancelled", "failed"])
-def test_a_task_that_dies_gives_its_message_back(how: str) -> None:
+def test_the_message_of_a_failed_or_cancelled_task_is_redelivered(how: str) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 3)
@@ -194,7 +194,7 @@ def test_a_task_that_dies_gives_its_message_back(how: str) -> None:
     asyncio.run(main())
 
 
-def test_a_message_belongs_to_the_task_that_asked_for_it_through_another() -> None:
+def test_a_message_polled_in_a_child_task_belongs_to_the_parent_task() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 4)
@@ -211,7 +211,7 @@ def test_a_message_belongs_to_the_task_that_asked_for_it_through_another() -> No
 # --- threads --------------------------------------------------------------------------------------
 
 
-def test_a_thread_that_ends_gives_its_message_back() -> None:
+def test_the_unacked_message_of_an_exited_thread_is_redelivered() -> None:
     with running(20) as cluster:
         done: list[int] = []
         with sync_consumer(cluster) as reader:
@@ -226,21 +226,21 @@ def test_a_thread_that_ends_gives_its_message_back() -> None:
                     done.append(int(message.body))
                 assert reader.poll(0.2) is None
 
-            for target in (die, work):  # the second has the first one's ident, as a rule
+            for target in (die, work):  # the second thread usually reuses the first one's ident
                 thread = threading.Thread(target=target)
                 thread.start()
                 thread.join(60)
         assert done == list(range(20))
 
 
-def test_another_thread_may_close_what_this_one_reads() -> None:
+def test_closing_from_another_thread_unblocks_poll() -> None:
     with running(1) as cluster:
         reader = sync_consumer(cluster)
         reader.start()
         assert reader.poll(30) is not None
 
         def close() -> None:
-            wait_until(lambda: reader._deliveries._something_ready._waiters)  # of the next `poll`
+            wait_until(lambda: reader._deliveries._something_ready._waiters)  # poll() blocks
             reader.close()
 
         closing = threading.Thread(target=close)
@@ -254,7 +254,7 @@ def test_another_thread_may_close_what_this_one_reads() -> None:
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])
-def test_a_handler_that_raises_cancelled_has_failed(concurrency: int) -> None:
+def test_cancelled_error_from_a_handler_counts_as_a_failure(concurrency: int) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 10)
@@ -274,7 +274,7 @@ def test_a_handler_that_raises_cancelled_has_failed(concurrency: int) -> None:
     asyncio.run(main())
 
 
-def test_a_run_that_is_cancelled_and_called_again_skips_nothing() -> None:
+def test_cancelling_and_restarting_run_skips_no_message() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 5)
@@ -302,7 +302,7 @@ def test_a_run_that_is_cancelled_and_called_again_skips_nothing() -> None:
     asyncio.run(main())
 
 
-def test_what_ends_a_program_ends_the_run_in_whatever_thread() -> None:
+def test_system_exit_in_a_worker_thread_propagates_from_run() -> None:
     with running(40) as cluster:
         done: list[int] = []
         main = threading.current_thread()
@@ -313,7 +313,7 @@ def test_what_ends_a_program_ends_the_run_in_whatever_thread() -> None:
                 others.set()
                 sys.exit("give up")
             if len(done) == 10:
-                others.wait(60)  # something must be left for them
+                others.wait(60)  # leave messages for the other threads
             done.append(int(message.body))
 
         with sync_consumer(cluster) as reader, pytest.raises(SystemExit, match="give up"):
@@ -351,11 +351,11 @@ def test_a_handler_in_a_thread_may_close_its_consumer() -> None:
         reader.start()
         began = time.monotonic()
         reader.run(handle)
-        assert time.monotonic() - began < 60  # it did not wait for itself
+        assert time.monotonic() - began < 60  # close() did not wait for its own handler
         assert committed(cluster) == {0: 3}
 
 
-def test_closing_goes_on_when_nobody_waits_for_it_any_more() -> None:
+def test_close_completes_after_its_caller_is_cancelled() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 4)

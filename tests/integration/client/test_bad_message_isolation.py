@@ -1,4 +1,4 @@
-"""A message that cannot be decoded or handled does not affect the messages fetched with it."""
+"""Tests that consumers isolate a message that fails to decode or process from its batch."""
 
 import asyncio
 import json

@@ -1,4 +1,7 @@
-"""Handlers that get many messages at a time; see also the model of consumers."""
+"""Tests for batch handlers (`run_batches`) of the push consumer.
+
+See also the model-based consumer tests in tests/property/client.
+"""
 
 import asyncio
 from collections import Counter
@@ -11,7 +14,7 @@ from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
 
-def test_batches_are_full_or_have_waited():
+def test_a_batch_is_delivered_when_full_or_after_the_wait_time():
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 25)
@@ -22,7 +25,7 @@ def test_batches_are_full_or_have_waited():
                 if sum(map(len, batches)) in (20, 25):
                     reader.stop()
 
-            # Fewer than a batch, which is read all the same.
+            # Batches fill even though the prefetch limit is below the batch size.
             async with consumer(cluster, queue_messages_max=3, pull_count_max=3) as reader:
                 await reader.run_batches(insert, count_max=10, wait_s=1000)
             assert [len(batch) for batch in batches] == [10, 10]
@@ -34,7 +37,7 @@ def test_batches_are_full_or_have_waited():
     asyncio.run(main())
 
 
-def test_a_message_that_always_fails_takes_no_others_to_the_dead_letters():
+def test_a_poison_message_does_not_dead_letter_the_rest_of_its_batch():
     with running(10) as cluster:
         cluster.group.create_topic("%RETRY%cg", 1)
         done, sizes = Counter(), []
@@ -55,7 +58,7 @@ def test_a_message_that_always_fails_takes_no_others_to_the_dead_letters():
 
 
 @pytest.mark.parametrize("way", ["raises", "nacks"])
-def test_ordered_batches_keep_the_order_around_what_fails(way):
+def test_ordered_batches_preserve_order_across_failures(way):
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 60, 3)
@@ -84,7 +87,7 @@ def test_ordered_batches_keep_the_order_around_what_fails(way):
     asyncio.run(main())
 
 
-def test_single_messages_of_a_batch_are_refused():
+def test_one_message_of_a_batch_can_be_nacked():
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 6)
@@ -102,8 +105,7 @@ def test_single_messages_of_a_batch_are_refused():
     asyncio.run(main())
 
 
-def test_what_was_gathered_is_given_back():
-    """When its task is cancelled, when the consumer pauses, and when it stops."""
+def test_a_pending_batch_is_released_on_cancel_and_on_stop():
 
     async def main():
         async with FakeCluster() as cluster:
@@ -132,7 +134,7 @@ def test_what_was_gathered_is_given_back():
     asyncio.run(main())
 
 
-def test_what_makes_no_sense_is_refused():
+def test_run_batches_rejects_invalid_arguments():
     async def coroutine(_messages):
         pass
 

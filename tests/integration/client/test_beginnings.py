@@ -1,4 +1,7 @@
-"""A group that begins at the end gets all that is sent after `start` has returned, and no more."""
+"""Tests for the initial offsets of consumers with `consume_from="latest"`.
+
+A new consumer group receives every message sent after `start` returns, and no older ones.
+"""
 
 import asyncio
 import time
@@ -26,7 +29,7 @@ KINDS = ["push", "ordered", "broadcasting", "simple", "pull"]
 
 
 class Reader:
-    """A consumer of any kind; they read alike."""
+    """A uniform reading interface over all consumer kinds."""
 
     def __init__(self, cluster, kind, directory, *, group="g", topic="t"):
         self.kind = kind
@@ -54,9 +57,10 @@ class Reader:
         await self.consumer.close()
 
     async def read_later(self, *bodies):
-        """Returns these bodies as they come, however often, whatever older ones come too.
+        """Read until all `bodies` have arrived; keep duplicates and drop other bodies.
 
-        For who goes by the time at which it started: that is exact but for what an answer takes.
+        For consumers that derive the initial offset from their start time, which is only accurate
+        to one round trip.
         """
         found = []
         async with asyncio.timeout(100):
@@ -65,7 +69,7 @@ class Reader:
         return sorted(body for body in found if body in bodies)
 
     async def read(self, count):
-        """Returns the bodies of so many messages, and of what else comes with them."""
+        """Read at least `count` messages and return their sorted bodies."""
         found = []
         async with asyncio.timeout(100):
             while len(found) < count:
@@ -93,14 +97,14 @@ async def send(cluster, *bodies, topic="t"):
 
 
 async def wait_a_moment(seconds=0.01):
-    """Waits until later messages have a later time than those sent so far."""
+    """Wait so that new messages get a later timestamp than those already sent."""
     until = time.time() + seconds
     while time.time() < until:
         await asyncio.sleep(0.001)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_sent_right_after_the_start_comes(kind, tmp_path):
+def test_messages_sent_right_after_start_are_delivered(kind, tmp_path):
     async def main():
         async with AsyncLocalCluster(replicas=1) as cluster:
             await cluster.create_topic("t", queue_count=2)
@@ -119,17 +123,18 @@ def test_what_is_sent_right_after_the_start_comes(kind, tmp_path):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_topic_that_is_created_later_is_read_from_its_first_message(kind, tmp_path):
+def test_a_topic_created_after_start_is_read_from_its_first_message(kind, tmp_path):
     async def main():
         async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
             async with Reader(cluster, kind, tmp_path, topic="later") as reader:
-                await send(cluster, b"0", b"1", b"2", topic="later")  # the first one creates it
+                # the first send creates the topic
+                await send(cluster, b"0", b"1", b"2", topic="later")
                 if kind == "pull":
                     assert await reader.read(3) == [b"0", b"1", b"2"]
                     return
-            # Who waited and died before it had read anything has told the brokers.
+            # The first consumer read nothing, but stored its initial offsets on the brokers.
             async with Reader(cluster, kind, tmp_path, topic="later") as reader:
-                if kind == "broadcasting":  # the route may be late, and then it goes by the time
+                if kind == "broadcasting":  # uses its start time if the route is late
                     await send(cluster, b"3", b"4", b"5", topic="later")
                     assert await reader.read_later(b"3", b"4", b"5") == [b"3", b"4", b"5"]
                 else:
@@ -139,7 +144,7 @@ def test_a_topic_that_is_created_later_is_read_from_its_first_message(kind, tmp_
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_who_starts_while_nobody_leads_gets_what_is_sent_afterwards(kind, tmp_path):
+def test_a_consumer_started_without_a_leader_receives_later_messages(kind, tmp_path):
     async def main():
         async with AsyncLocalCluster(replicas=3) as cluster:
             await cluster.create_topic("t", queue_count=1)
@@ -156,15 +161,15 @@ def test_who_starts_while_nobody_leads_gets_what_is_sent_afterwards(kind, tmp_pa
     asyncio.run(main())
 
 
-def test_who_comes_second_begins_where_the_first_one_did(tmp_path):
-    """The first member notes the ends of all queues, whoever reads them."""
+def test_a_second_member_uses_the_initial_offsets_of_the_first(tmp_path):
+    """The first member commits the end offset of every queue, assigned or not."""
 
     async def main():
         async with AsyncLocalCluster(replicas=1) as cluster:
             await cluster.create_topic("t", queue_count=4)
             await send(cluster, *[b"old"] * 8)
             async with Reader(cluster, "push", tmp_path):
-                pass  # it dies before it reads
+                pass  # exit without reading
             await send(cluster, b"0", b"1", b"2", b"3")
             async with Reader(cluster, "push", tmp_path) as reader:
                 assert await reader.read(4) == [b"0", b"1", b"2", b"3"]
@@ -172,8 +177,8 @@ def test_who_comes_second_begins_where_the_first_one_did(tmp_path):
     asyncio.run(main())
 
 
-def test_a_first_offset_replaces_none(tmp_path):
-    """Members that start together all note the ends; one may have gone on meanwhile."""
+def test_an_initial_offset_never_overwrites_a_committed_offset(tmp_path):
+    """Members that start together all commit initial offsets; one may be ahead by then."""
 
     async def main():
         async with single_broker(tmp_path) as (broker, client):
@@ -192,8 +197,8 @@ def test_a_first_offset_replaces_none(tmp_path):
     asyncio.run(main())
 
 
-def test_what_a_member_commits_lowers_nothing(tmp_path):
-    """It may have been held up on its way, and the next owner have gone on."""
+def test_a_commit_with_only_higher_never_lowers_the_offset(tmp_path):
+    """A delayed commit may arrive after the queue's next owner has made progress."""
 
     async def main():
         async with single_broker(tmp_path) as (broker, client):
@@ -213,8 +218,8 @@ def test_what_a_member_commits_lowers_nothing(tmp_path):
     asyncio.run(main())
 
 
-def test_clients_that_ask_the_broker_begin_where_it_was_when_they_came(tmp_path):
-    """RocketMQ's own ask some time after their start; all queues are old here."""
+def test_the_broker_derives_the_initial_offset_from_the_first_heartbeat(tmp_path):
+    """RocketMQ clients query the offset some time after starting. No queue is recent here."""
 
     async def main():
         async with single_broker(tmp_path, young_queue_bytes=0) as (_broker, client):
@@ -236,7 +241,7 @@ def test_clients_that_ask_the_broker_begin_where_it_was_when_they_came(tmp_path)
     asyncio.run(main())
 
 
-def test_so_do_clients_that_speak_grpc_with_a_follower(tmp_path):
+def test_a_grpc_consumer_on_a_follower_starts_at_its_connection_time(tmp_path):
     async def main():
         async with grpc_group(tmp_path, young_queue_bytes=0) as (brokers, leader):
             client = TestClient(leader.address)
@@ -272,7 +277,7 @@ def test_so_do_clients_that_speak_grpc_with_a_follower(tmp_path):
     asyncio.run(main())
 
 
-def test_a_topic_that_is_subscribed_to_later_begins_then(tmp_path):
+def test_a_later_subscription_starts_at_the_time_of_subscribing(tmp_path):
     async def main():
         async with AsyncLocalCluster(replicas=1) as cluster:
             await cluster.create_topic("t", queue_count=1)

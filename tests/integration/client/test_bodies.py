@@ -1,4 +1,4 @@
-"""Compressed bodies: what waits stays small, and one that is damaged holds up nobody."""
+"""Tests for decompression in consumers: memory limits and corrupt bodies."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.waiting import until
 BODY_BYTES = 1_000_000
 
 
-async def test_a_body_that_cannot_be_inflated_comes_as_it_is_stored() -> None:
+async def test_a_corrupt_compressed_body_is_delivered_as_stored() -> None:
     async with AsyncLocalCluster(replicas=1) as cluster:
         await cluster.create_topic("t", queue_count=1)
         place = {"nameserver": cluster.nameserver}
@@ -59,7 +59,7 @@ async def test_a_body_that_cannot_be_inflated_comes_as_it_is_stored() -> None:
             assert bodies == wanted
 
 
-async def test_messages_that_wait_take_no_more_than_they_do_on_the_wire() -> None:
+async def test_prefetched_messages_stay_compressed() -> None:
     async with FakeCluster() as cluster:
         await fill(cluster, 40, body=bytes(BODY_BYTES))
         async with consumer(cluster, queue_bytes_max=5 * BODY_BYTES) as reader:
@@ -75,7 +75,7 @@ async def test_messages_that_wait_take_no_more_than_they_do_on_the_wire() -> Non
             assert held < 5 * BODY_BYTES
 
 
-async def test_a_pull_returns_no_more_than_its_limit_once_inflated() -> None:
+async def test_the_pull_byte_limit_applies_to_decompressed_bodies() -> None:
     async with FakeCluster() as cluster:
         await fill(cluster, 10, body=bytes(BODY_BYTES))
         config = PullConsumerConfig(pull_bytes_max=3 * BODY_BYTES)

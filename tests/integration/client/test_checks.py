@@ -1,4 +1,4 @@
-"""The checks that our client also passes against Apache RocketMQ, here against our own brokers."""
+"""The client's Apache RocketMQ interoperability checks, run against dledger brokers."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from dledger.testing import LocalCluster
 from interop.apache.checks import CHECKS
 from interop.apache.place import Place
 
-# Nobody is asked again while a busy machine is at an answer.
+# The long interval avoids a second transaction check while a slow machine handles the first.
 TRANSACTIONS = {"immunity_s": 1.0, "check_interval_s": 5.0}
 
 
@@ -19,7 +19,7 @@ def cluster():
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_check(check, cluster):
+def test_interop_check_passes(check, cluster):
     name = check.__name__.replace("_", "-")
 
     def crash():

@@ -1,4 +1,4 @@
-"""Commits and resets that are under way at the same time."""
+"""Tests for races between offset commits, pulls and offset resets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-async def test_a_commit_that_waits_for_its_turn_does_not_undo_a_reset(
+async def test_a_queued_commit_does_not_undo_a_reset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with FakeCluster() as cluster:
@@ -58,10 +58,10 @@ async def test_a_commit_that_waits_for_its_turn_does_not_undo_a_reset(
 
 
 @pytest.mark.parametrize("is_asked", [True, False])
-async def test_what_may_have_had_an_effect_is_not_called_failed_for_certain(
+async def test_a_commit_failure_is_definite_only_if_no_attempt_was_sent(
     monkeypatch: pytest.MonkeyPatch, is_asked: bool
 ) -> None:
-    """The first attempt gets no answer, and then nobody leads the group any more."""
+    """The first attempt, if any, times out; after that the broker group has no leader."""
 
     async with FakeCluster() as cluster:
         await fill(cluster, 1)
@@ -85,8 +85,8 @@ async def test_what_may_have_had_an_effect_is_not_called_failed_for_certain(
             assert caught.value.definite is not is_asked
 
 
-async def test_a_pull_during_a_commit_does_not_undo_it() -> None:
-    """A pull says again what was committed last: not while that is about to change."""
+async def test_a_pull_during_a_commit_does_not_undo_the_commit() -> None:
+    """A pull carries the last committed offset, except while a commit is in flight."""
 
     async with FakeCluster() as cluster:
         await fill(cluster, 10)
@@ -99,14 +99,14 @@ async def test_a_pull_during_a_commit_does_not_undo_it() -> None:
             await until(lambda: committed(cluster) == {0: 1})
             pulls = cluster.group.replicas[0].requests
             before = pulls.count(RequestCode.PULL_MESSAGE)
-            await fill(cluster, 3)  # ends the pull that waits, and so begins others
+            await fill(cluster, 3)  # completes the long poll, so new pulls follow
             await until(lambda: pulls.count(RequestCode.PULL_MESSAGE) > before + 1)
             assert committed(cluster) == {0: 1}
             await committing
         assert cluster.group.lowered == []
 
 
-async def test_who_gives_a_queue_up_commits_it_though_an_older_offset_came_late() -> None:
+async def test_releasing_a_queue_overwrites_a_late_stale_commit() -> None:
     async with FakeCluster() as cluster:
         await fill(cluster, 4)
         queue = MessageQueue("t", "broker-a", 0)
@@ -114,7 +114,7 @@ async def test_who_gives_a_queue_up_commits_it_though_an_older_offset_came_late(
             for _ in range(4):
                 assert await reader.poll(60) is not None
             await reader.commit()
-            cluster.group.offsets["cg", "t", 0] = 1  # an earlier owner's, long under way
+            cluster.group.offsets["cg", "t", 0] = 1  # a previous owner's late commit
             await reader.reader._queues.give_up([queue])
             assert committed(cluster) == {0: 4}
 

@@ -1,4 +1,4 @@
-"""Consumers against a scripted cluster on real sockets."""
+"""Tests for the push and pull consumers against a fake cluster on real sockets."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def offsets(cluster: FakeCluster, group: str = "cg") -> dict[int, int]:
     }
 
 
-# --- push: forms of delivery --------------------------------------------------------------------
+# --- push: delivery -------------------------------------------------------------------------------
 
 
 def test_iteration_delivers_everything_in_order_and_commits_it() -> None:
@@ -92,7 +92,7 @@ def test_iteration_delivers_everything_in_order_and_commits_it() -> None:
     asyncio.run(main())
 
 
-def test_a_new_member_goes_on_where_the_group_is() -> None:
+def test_a_new_member_resumes_from_the_committed_offsets() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 100)
@@ -130,7 +130,7 @@ def test_an_exception_in_the_loop_does_not_lose_the_message() -> None:
 
 
 @pytest.mark.parametrize("concurrency", [1, 8])
-def test_a_failing_handler_gets_the_message_again_from_its_own_client(concurrency: int) -> None:
+def test_a_failed_message_is_redelivered_locally(concurrency: int) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 50)
@@ -149,7 +149,7 @@ def test_a_failing_handler_gets_the_message_again_from_its_own_client(concurrenc
             async with asyncio.timeout(60), push(cluster, **settings) as consumer:
                 task = asyncio.create_task(consumer.run(handler, concurrency=concurrency))
                 await until(lambda: attempts[b"7"] >= 1 and len(done) >= 49)
-                # 7 is offset 1 of queue 3: the group's offset does not move past it.
+                # Message 7 is offset 1 of queue 3; the committed offset must not pass it.
                 await until(lambda: offsets(cluster).get(0) == 13)
                 if b"7" not in done:
                     assert offsets(cluster).get(3, 0) <= 1
@@ -200,7 +200,7 @@ def test_close_waits_for_handlers_and_commits_what_they_finished() -> None:
     asyncio.run(main())
 
 
-def test_only_wanted_tags_arrive_and_the_rest_is_committed_too() -> None:
+def test_only_subscribed_tags_are_delivered_and_the_rest_is_committed() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 20, tag="Aa")
@@ -214,7 +214,7 @@ def test_only_wanted_tags_arrive_and_the_rest_is_committed_too() -> None:
     asyncio.run(main())
 
 
-def test_an_unread_queue_is_not_read_for_ever() -> None:
+def test_prefetching_stops_at_the_queue_message_limit() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 3000, queues=1)
@@ -222,7 +222,7 @@ def test_an_unread_queue_is_not_read_for_ever() -> None:
                 await consumer.wait_assigned()
                 pulls = cluster.group.replicas[0].requests
                 await until(lambda: pulls.count(RequestCode.PULL_MESSAGE) >= 4)
-                await asyncio.sleep(0.1)  # enough for dozens more, if nothing held them back
+                await asyncio.sleep(0.1)  # time for dozens of pulls without the limit
                 assert pulls.count(RequestCode.PULL_MESSAGE) == 4
                 count = 0
                 async for _ in consumer:
@@ -234,17 +234,17 @@ def test_an_unread_queue_is_not_read_for_ever() -> None:
     asyncio.run(main())
 
 
-# --- push: where a group begins -----------------------------------------------------------------
+# --- push: initial offsets ------------------------------------------------------------------------
 
 
-def test_latest_begins_at_the_end_and_stays_there() -> None:
+def test_latest_commits_the_end_offset_as_the_initial_offset() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 40)
             async with push(cluster, start=ConsumeFrom.LATEST) as consumer:
                 assert await consumer.wait_assigned()
                 assert await consumer.poll(0.1) is None
-            # It had read nothing; what comes before the next member starts must not be skipped.
+            # Although nothing was read, messages sent between members must not be skipped.
             await fill(cluster, 4, start=40)
             async with push(cluster, start=ConsumeFrom.LATEST) as consumer:
                 bodies = {m.body for m in await read(consumer, 4)}
@@ -253,7 +253,7 @@ def test_latest_begins_at_the_end_and_stays_there() -> None:
     asyncio.run(main())
 
 
-def test_a_timestamp_to_begin_at() -> None:
+def test_a_consumer_can_start_at_a_timestamp() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 8)
@@ -268,7 +268,7 @@ def test_a_timestamp_to_begin_at() -> None:
     asyncio.run(main())
 
 
-def test_an_offset_that_is_gone_is_replaced_by_the_brokers() -> None:
+def test_an_expired_offset_is_replaced_by_the_minimum_offset() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 20, queues=1)
@@ -283,7 +283,7 @@ def test_an_offset_that_is_gone_is_replaced_by_the_brokers() -> None:
     asyncio.run(main())
 
 
-# --- push: groups and fail-over -----------------------------------------------------------------
+# --- push: rebalancing and failover ---------------------------------------------------------------
 
 
 def test_members_share_the_queues_and_take_over_from_each_other() -> None:
@@ -323,7 +323,7 @@ def test_members_share_the_queues_and_take_over_from_each_other() -> None:
 
 
 def joined_commits(monkeypatch: pytest.MonkeyPatch, together: int) -> Counter[int]:
-    """Holds commits until so many are under way; returns the counts of commits by queue."""
+    """Block commits until `together` are in flight; return the commit counts per queue."""
     counts: Counter[int] = Counter()
     enough = asyncio.Event()
     commit = Offsets.commit
@@ -341,7 +341,7 @@ def joined_commits(monkeypatch: pytest.MonkeyPatch, together: int) -> Counter[in
     return counts
 
 
-def test_a_member_takes_many_queues_side_by_side(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_initializes_assigned_queues_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             cluster.create_topic("t", 300)
@@ -352,7 +352,7 @@ def test_a_member_takes_many_queues_side_by_side(monkeypatch: pytest.MonkeyPatch
     asyncio.run(main())
 
 
-def test_pull_positions_are_committed_side_by_side_and_once(
+def test_pull_positions_are_committed_concurrently_and_only_if_changed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> None:
@@ -372,7 +372,7 @@ def test_pull_positions_are_committed_side_by_side_and_once(
                 assert len(await consumer.commit()) == 300
                 assert offsets(cluster) == {0: 0, **dict.fromkeys(range(1, 300), 1)}
                 assert counts == {0: 2, **dict.fromkeys(range(1, 300), 1)}
-                # One that was asked for by name is committed whether or not it has moved.
+                # An explicitly named queue is committed even if its position is unchanged.
                 await consumer.commit(queues[5])
                 await consumer.commit(queues[6], 0)
                 await consumer.commit()
@@ -413,7 +413,7 @@ def test_an_offset_whose_commit_failed_is_committed_again(
     asyncio.run(main())
 
 
-def test_nothing_is_skipped_or_repeated_over_a_fail_over() -> None:
+def test_failover_neither_skips_nor_duplicates_messages() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             group = cluster.group
@@ -433,12 +433,12 @@ def test_nothing_is_skipped_or_repeated_over_a_fail_over() -> None:
                         break
             assert len(set(seen)) == 800
             assert offsets(cluster) == dict.fromkeys(range(4), 200)
-            assert len(group.replicas[2].clients["cg"]) == 0  # it said goodbye there as well
+            assert len(group.replicas[2].clients["cg"]) == 0  # unregistered at the new leader
 
     asyncio.run(main())
 
 
-def test_a_replica_that_restarted_hears_of_the_member_again() -> None:
+def test_a_member_registers_again_with_a_restarted_replica() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 4)
@@ -453,7 +453,7 @@ def test_a_replica_that_restarted_hears_of_the_member_again() -> None:
     asyncio.run(main())
 
 
-def test_a_consumer_may_be_there_before_its_topic() -> None:
+def test_a_consumer_can_start_before_its_topic_exists() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             async with asyncio.timeout(60), push(cluster) as consumer:
@@ -464,7 +464,7 @@ def test_a_consumer_may_be_there_before_its_topic() -> None:
     asyncio.run(main())
 
 
-def test_bad_subscriptions() -> None:
+def test_invalid_subscriptions_are_rejected() -> None:
     with pytest.raises(ConfigError):
         AsyncPushConsumer("g", subscriptions={}, nameserver="h:1")
     with pytest.raises(ConfigError):
@@ -527,7 +527,7 @@ def test_a_pull_waits_for_the_next_message() -> None:
     asyncio.run(main())
 
 
-def test_pulling_outside_the_queue_says_where_it_is() -> None:
+def test_an_out_of_range_pull_reports_the_queue_bounds() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 40)
@@ -544,7 +544,7 @@ def test_pulling_outside_the_queue_says_where_it_is() -> None:
     asyncio.run(main())
 
 
-def test_followers_answer_pulls_while_nobody_leads() -> None:
+def test_followers_serve_pulls_while_there_is_no_leader() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 40)
@@ -558,12 +558,12 @@ def test_followers_answer_pulls_while_nobody_leads() -> None:
     asyncio.run(main())
 
 
-# --- long polls at a replica that leads no more ---------------------------------------------------
+# --- long polls at a deposed leader ---------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["mute", "holds_pulls"])
-def test_a_waiting_pull_leaves_a_replica_that_another_one_has_replaced(how: str) -> None:
-    """A stopped process, and one that is cut off from its group but not from us."""
+def test_a_long_poll_moves_from_a_deposed_leader_to_the_new_leader(how: str) -> None:
+    """The old leader is frozen, or is partitioned from its peers but not from the client."""
 
     async def main() -> None:
         async with FakeCluster() as cluster:
@@ -577,7 +577,7 @@ def test_a_waiting_pull_leaves_a_replica_that_another_one_has_replaced(how: str)
                 await until(lambda: group.replicas[0].requests[-1] == RequestCode.PULL_MESSAGE)
                 setattr(group.replicas[0], how, True)
                 group.elect(1)
-                async with asyncio.timeout(50):  # less than the pull would wait by itself
+                async with asyncio.timeout(50):  # shorter than the long-poll timeout
                     await fill(cluster, 1, queues=1, start=1)
                     [message] = await waiting
                 assert message.body == b"1"
@@ -586,8 +586,8 @@ def test_a_waiting_pull_leaves_a_replica_that_another_one_has_replaced(how: str)
     asyncio.run(main())
 
 
-def test_waiting_pulls_stay_where_they_are_while_all_is_well() -> None:
-    """One question a second, however many pulls wait, and no pull is made anew."""
+def test_long_polls_are_not_reissued_while_the_leader_is_healthy() -> None:
+    """The client sends one probe per second, regardless of the number of long polls."""
 
     async def main() -> None:
         async with FakeCluster() as cluster:

@@ -1,4 +1,4 @@
-"""Our client's delays, retries and dead letters against three real replicas whose leader dies."""
+"""Tests for delayed messages, redelivery, dead letters and request-reply on real brokers."""
 
 from __future__ import annotations
 
@@ -55,9 +55,9 @@ async def cluster(
 
 
 def now_s() -> float:
-    """The time that brokers and clients here go by, in steps of `STEP_S`.
+    """Return the time as seen by the brokers and clients, with resolution `STEP_S`.
 
-    The machine's may be ahead of it.
+    The system time may be ahead of this clock.
     """
     return SystemClock().wall_ms() / 1000
 
@@ -83,7 +83,7 @@ async def crash(brokers: dict[str, Broker]) -> None:
     await leader.stop()
 
 
-async def test_delays_of_our_own_producer(tmp_path: Path) -> None:
+async def test_delayed_messages_arrive_on_time_and_can_be_recalled(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, 1) as (brokers, nameserver),
         producing(nameserver) as producer,
@@ -115,7 +115,7 @@ async def test_delays_of_our_own_producer(tmp_path: Path) -> None:
         assert broker.store.timers.count() == 1
 
 
-async def test_wrong_delays_are_refused_here() -> None:
+async def test_invalid_delays_are_rejected_by_the_client() -> None:
     producer = AsyncProducer("pg", nameserver="127.0.0.1:1")
     await producer.start()
     message = Message("t", b"x")
@@ -131,8 +131,8 @@ async def test_wrong_delays_are_refused_here() -> None:
     await producer.close()
 
 
-async def test_delays_and_retries_through_a_fail_over(tmp_path: Path) -> None:
-    """Every message once from its timer, and every failed one again, whoever leads."""
+async def test_delays_and_redeliveries_survive_a_failover(tmp_path: Path) -> None:
+    """Every timer fires once and every nacked message is redelivered."""
 
     async with cluster(tmp_path, 3) as (brokers, nameserver):
         handled: Counter[bytes] = Counter()
@@ -166,8 +166,8 @@ async def test_delays_and_retries_through_a_fail_over(tmp_path: Path) -> None:
             await task
         assert early == []
         assert failed == {b"%d" % n for n in range(0, 150, 5)}
-        # From its timer each came once; a message may be handled twice if the leader died
-        # between handling and commit, or a nack was made twice for want of an answer.
+        # Each timer stored its message once. A message may still be handled twice if the leader
+        # died before the commit, or if a nack was retried after a lost response.
         topic = leader.store.topic("t")
         assert topic is not None
         stored = sum(
@@ -181,7 +181,7 @@ def test_dead_letters_are_listed_shown_and_replayed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def ended(nameserver: str, *arguments: str) -> tuple[int, str, str]:
-        # The command makes a loop of its own.
+        # The command runs its own event loop.
         code = await asyncio.to_thread(run_cli, ["dlq", *arguments, "--nameserver", nameserver])
         return (code, *capsys.readouterr())
 
@@ -207,7 +207,7 @@ def test_dead_letters_are_listed_shown_and_replayed(
                 for body in (b"never", b"later", b"later"):
                     await producer.send(Message("t", body, keys=["k"], properties={"a": "b"}))
             async with consuming(nameserver, reconsume_max=2) as consumer:
-                assert await cli(nameserver, "show", "cg", "--json") == []  # none, and no error
+                assert await cli(nameserver, "show", "cg", "--json") == []  # empty, not an error
                 for command in ("show", "replay"):
                     code, out, error = await ended(nameserver, command, "nobody")
                     assert (code, out) == (1, "")

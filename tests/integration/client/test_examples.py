@@ -1,4 +1,4 @@
-"""Every example runs against a real cluster and prints what it should."""
+"""Tests that run every example against a real cluster and check its output."""
 
 import runpy
 from pathlib import Path
@@ -71,18 +71,18 @@ def cluster():
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_an_example_prints_what_it_should(name, cluster, monkeypatch, capsys):
+def test_an_example_prints_the_expected_output(name, cluster, monkeypatch, capsys):
     monkeypatch.setenv(NAMESERVER_VARIABLE, cluster.nameserver)
     runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")
     expected = PRINTS.get(name) or PRINTS[name.removesuffix("_async")]
     assert capsys.readouterr().out.splitlines() == expected
 
 
-def test_there_is_one_of_each_kind_in_both_forms():
+def test_every_example_has_a_blocking_and_an_async_version():
     names = {name.removesuffix("_async") for name in PROGRAMS}
     assert sorted([*names, *(f"{name}_async" for name in names)]) == PROGRAMS
 
 
-def test_the_embedded_cluster_in_a_users_tests(pytester):
+def test_the_embedded_cluster_example_passes_under_pytest(pytester):
     pytester.copy_example(str(EXAMPLES / "test_embedded_cluster.py"))
     pytester.runpytest_subprocess("-p", "no:cacheprovider").assert_outcomes(passed=2)

@@ -1,6 +1,6 @@
-"""What our client does at brokers that know less than ours: requests refused, or misunderstood.
+"""Tests for the client's fallbacks when a broker rejects or misinterprets newer requests.
 
-As found against Apache RocketMQ 4.9.4 (interop/apache).
+The fake broker reproduces behaviour observed in Apache RocketMQ 4.9.4 (interop/apache).
 """
 
 import asyncio
@@ -33,7 +33,7 @@ QUICK = SessionConfig(request_timeout_s=1.0, connect_timeout_s=1.0, operation_ti
 
 @contextlib.asynccontextmanager
 async def foreign(version="V4_9_4", online=False):
-    """A cluster of one replica that answers as such a broker does; with an admin client."""
+    """Yield a fake RocketMQ cluster, its only replica and an admin client."""
 
     def refuse(code):
         return lambda connection, command: connection.reply(command, code, remark="refused")
@@ -69,12 +69,12 @@ def queue(number):
     return MessageQueue("t", "broker-a", number)
 
 
-async def test_a_topic_is_found_where_nobody_can_be_asked_for_a_single_one():
+async def test_topic_lookup_works_without_get_topic_config():
     async with foreign() as (_, _, admin):
         assert (await admin.topic("t"))["broker-a"].write_queue_count == 2
 
 
-async def test_a_group_without_members_is_moved_by_committing():
+async def test_offsets_of_an_offline_consumer_group_are_reset_by_committing():
     async with foreign() as (_, _, admin):
         moved = await admin.reset_offsets("g", "t", ConsumeFrom.LATEST)
         assert moved == {queue(0): 3, queue(1): 3}
@@ -86,7 +86,7 @@ async def test_a_group_without_members_is_moved_by_committing():
         assert await admin.committed("g", queue(1)) == 0
 
 
-async def test_a_broker_that_overlooks_the_queue_is_never_asked_to_move_one():
+async def test_a_single_queue_reset_is_not_sent_to_a_broker_that_ignores_queue_ids():
     async with foreign() as (_, replica, admin):
         await admin.move_offset("g", queue(1), 2)
         assert await admin.committed("g", queue(1)) == 2
@@ -102,7 +102,7 @@ async def test_a_broker_that_overlooks_the_queue_is_never_asked_to_move_one():
         assert RequestCode.INVOKE_BROKER_TO_RESET_OFFSET in replica.requests
 
 
-async def test_a_delay_that_a_broker_would_overlook_is_refused_and_nothing_sent():
+async def test_a_delay_the_broker_would_ignore_is_rejected_before_sending():
     for version, refuses in (("V4_9_4", True), ("V5_1_4", False)):
         async with (
             foreign(version=version) as (cluster, replica, _),
@@ -119,8 +119,8 @@ async def test_a_delay_that_a_broker_would_overlook_is_refused_and_nothing_sent(
             await producer.send(Message("t", b"x", properties={"DELAY": "3"}))
 
 
-async def test_a_consumer_whose_condition_is_refused_is_closed():
-    """It used to keep its connections, and a second start claimed to have succeeded."""
+async def test_a_consumer_is_closed_if_the_broker_rejects_its_filter():
+    """The consumer must release its connections, and a second start must fail."""
 
     async with foreign() as (cluster, _, _):
         consumer = AsyncPushConsumer(

@@ -1,6 +1,6 @@
-"""Clients and forks: what pre-forking servers, pools and `multiprocessing` do with a module's.
+"""Tests for clients inherited through `fork()`, as in pre-forking servers and process pools.
 
-Each program runs in a process of its own, so that what forks is an application alone.
+Each program runs in a subprocess, so that only the application is forked.
 """
 
 import pytest
@@ -16,7 +16,7 @@ def cluster():
 
 
 @pytest.mark.parametrize("started", [False, True])
-def test_what_forked_workers_send_with_one_producer_is_stored(cluster, started):
+def test_forked_workers_can_send_with_an_inherited_producer(cluster, started):
     topic = f"workers-{started}"
     told = run_program(
         cluster,
@@ -43,8 +43,8 @@ if {started}:
     assert stored(cluster, topic) == 80 + 2 * started
 
 
-def test_forks_while_other_threads_send(cluster):
-    """Whatever lock a thread of the parent holds at that moment, the child is not stuck."""
+def test_forking_while_other_threads_send_does_not_deadlock(cluster):
+    """The child must not block on a lock that a parent thread held during the fork."""
     run_program(
         cluster,
         "busy",
@@ -70,7 +70,7 @@ producer.close()
     )
 
 
-def test_a_consumer_made_before_the_fork_is_a_member_of_its_own_in_each_worker(cluster):
+def test_a_consumer_created_before_fork_is_a_separate_member_in_each_worker(cluster):
     told = run_program(
         cluster,
         "shared-out",
@@ -97,7 +97,7 @@ wait(workers)
     assert sorted(queue for queues in told for queue in queues) == [0, 1, 2, 3]
 
 
-def test_a_started_client_says_at_once_that_it_belongs_to_the_parent(cluster):
+def test_a_started_blocking_client_fails_fast_in_a_forked_child(cluster):
     told = run_program(
         cluster,
         "elsewhere",
@@ -136,7 +136,7 @@ push.poll(0)
         assert "make and start one here, after the fork" in text
 
 
-def test_a_started_asyncio_client_says_so_as_well(cluster):
+def test_a_started_async_client_fails_fast_in_a_forked_child(cluster):
     told = run_program(
         cluster,
         "elsewhere-asyncio",
@@ -178,8 +178,8 @@ asyncio.run(main())
         assert "make and start one here, after the fork" in text
 
 
-def test_a_child_keeps_no_connection_of_its_parent(cluster):
-    """Or the broker would believe that a dead parent lives, for as long as the child does."""
+def test_a_child_closes_inherited_connections(cluster):
+    """Otherwise the broker would consider a dead parent alive until the child exits."""
     [[before, after]] = run_program(
         cluster,
         "sockets",
@@ -206,7 +206,7 @@ push.close()
     assert after == 0
 
 
-def test_a_child_of_a_client_that_knows_its_nameserver_by_name_ends_well(cluster):
+def test_a_child_exits_cleanly_after_the_parent_resolved_a_hostname(cluster):
     run_program(
         cluster,
         "by-name",

@@ -1,4 +1,4 @@
-"""Synchronous clients in processes that gevent or eventlet has patched."""
+"""Tests for the blocking clients in processes patched by gevent or eventlet."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def library(request):
     return request.param
 
 
-def test_others_go_on_while_clients_wait(cluster, library):
+def test_other_green_threads_run_while_a_client_blocks(cluster, library):
     program = """
 beats = 0
 
@@ -66,8 +66,8 @@ tell(beats - before > 20)
     assert told == [[20], [40, True], [True]]
 
 
-def test_nobody_sees_the_loop_of_a_client(cluster, library):
-    """Django refuses queries where a loop runs. Log lines that wait switch within a task."""
+def test_the_client_event_loop_is_invisible_to_other_green_threads(cluster, library):
+    """Django rejects queries under a running loop. Slow logging forces mid-task switches."""
     program = """
 import logging
 
@@ -102,8 +102,8 @@ with Producer("web", nameserver=nameserver):
     assert stored(cluster, f"loops-{library}") == 30
 
 
-def test_nobody_is_lost_at_a_lock_that_the_clients_threads_take_too(cluster, library):
-    """Such as those of logging. Each thread here has to wait for the client, hundreds of times."""
+def test_locks_shared_with_client_threads_lose_no_wakeups(cluster, library):
+    """Each thread contends with the client for the logging locks hundreds of times."""
     program = """
 import contextlib, logging
 
@@ -137,7 +137,7 @@ with Producer("web", nameserver=nameserver, hooks=[hook]) as producer:
     assert stored(cluster, f"locks-{library}") == 1500
 
 
-def test_clients_go_between_gevents_hub_and_its_threads_of_the_system(cluster):
+def test_a_client_works_across_the_gevent_hub_and_its_native_threads(cluster):
     program = """
 import gevent
 
@@ -155,7 +155,7 @@ tell(len(called))
     assert stored(cluster, "pools") == 4
 
 
-def test_a_handler_that_gevent_has_installed_stays(cluster):
+def test_a_gevent_signal_handler_is_preserved(cluster):
     program = """
 import gevent
 
@@ -169,7 +169,7 @@ with Producer("web", nameserver=nameserver) as producer:
     assert run_program(cluster, "handler", program, first=PATCHES["gevent"]) == [[True]]
 
 
-def test_descriptors_beyond_those_of_select(cluster, library):
+def test_file_descriptors_above_the_select_limit_work(cluster, library):
     program = """
 import resource
 
@@ -183,7 +183,7 @@ with Producer("web", nameserver=nameserver) as producer:
     assert stored(cluster, f"many-{library}") == 1
 
 
-def test_names_are_looked_up_again_and_again_and_leave_nothing_open(library):
+def test_repeated_dns_lookups_do_not_leak_file_descriptors(library):
     program = """
 from dledger.runtime.daemon_thread import in_thread
 from dledger.client.sync.background_loop import BackgroundLoop
@@ -203,7 +203,7 @@ loop.stop()
     assert run_alone(program, first=PATCHES[library]) == [[True, True]]
 
 
-def test_a_checker_that_waits_decides_transactions(cluster, library):
+def test_a_blocking_transaction_checker_resolves_transactions(cluster, library):
     program = """
 def checker(message):
     time.sleep(0.01)  # asks its database
@@ -220,7 +220,7 @@ with TransactionProducer(topic, checker=checker, nameserver=nameserver) as produ
     assert told == [[["x"] * 3]]
 
 
-def test_a_child_leaves_the_parents_connections_alone(cluster, library):
+def test_a_child_does_not_disturb_the_parents_connections(cluster, library):
     program = """
 def send():
     for _ in range(100):
@@ -237,8 +237,8 @@ with Producer("web", nameserver=nameserver) as producer:
     assert stored(cluster, f"fork-{library}") == 400
 
 
-def test_a_child_that_is_patched_after_its_parent_has_started_a_producer(cluster, library):
-    """As under `gunicorn --preload`: locks made until then stop all green threads."""
+def test_a_producer_works_in_a_child_patched_after_the_fork(cluster, library):
+    """As under `gunicorn --preload`, locks created before patching block all green threads."""
     program = f"""
 import warnings
 
@@ -262,7 +262,7 @@ with Producer("web", nameserver=nameserver.replace("127.0.0.1", "localhost")) as
     assert stored(cluster, f"late-{library}") == 10
 
 
-def test_celerys_transport_that_was_imported_before_the_patch(cluster, library):
+def test_the_celery_transport_works_if_imported_before_patching(cluster, library):
     program = """
 from dledger.celery.cluster_client import LINKS
 from dledger.celery.options import Cluster
@@ -281,7 +281,7 @@ tell(len(links), len(set(links)))
     assert told == [[5, 1]]
 
 
-def test_sigterm_ends_an_application(cluster, library):
+def test_sigterm_stops_an_application(cluster, library):
     program = """
 app = Application()
 with Producer("web", nameserver=nameserver) as producer:
@@ -300,7 +300,7 @@ tell("ended")
     assert told == [["handled"], ["ended"]]
 
 
-def test_ctrl_c_within_a_green_loop_reaches_the_program_and_costs_no_message(cluster, library):
+def test_ctrl_c_in_a_green_loop_propagates_and_loses_no_message(cluster, library):
     program = """
 if "gevent" in sys.modules:  # which would print it as well
     sys.modules["gevent"].get_hub().NOT_ERROR += (KeyboardInterrupt,)
@@ -317,7 +317,7 @@ except KeyboardInterrupt:
     assert (told, stored(cluster, f"interrupted-{library}")) == ([["interrupted"]], 300)
 
 
-def test_tls(cluster, library):
+def test_tls_works_with_green_threads(cluster, library):
     program = """
 with Producer("web", nameserver=nameserver, tls=TlsConfig(verify=False)) as producer:
     producer.send(Message(topic, os.urandom(1_000_000)))
@@ -329,7 +329,7 @@ with Producer("web", nameserver=nameserver, tls=TlsConfig(verify=False)) as prod
 @pytest.mark.parametrize(
     ("library", "hub"), [("eventlet", "epolls"), ("eventlet", "asyncio"), ("gevent", "")]
 )
-def test_a_cluster_for_tests_runs_among_green_threads(monkeypatch, library, hub):
+def test_local_cluster_works_with_green_threads(monkeypatch, library, hub):
     monkeypatch.setenv("EVENTLET_HUB", hub)
     program = """
 with LocalCluster(replicas=1) as cluster, Producer("web", nameserver=cluster.nameserver) as web:

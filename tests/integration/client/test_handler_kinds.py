@@ -1,4 +1,7 @@
-"""A handler that never ran has processed nothing, and one that ran has, whatever its kind."""
+"""Tests for function, coroutine and generator handlers in the push consumer.
+
+A message counts as processed only if the body of its handler ran.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ HIDDEN = [lambda message: coroutine(message), lambda message: generator(message)
 
 @pytest.mark.parametrize("handler", [coroutine, generator, *HIDDEN])
 @pytest.mark.parametrize("threads", [1, 3])
-def test_what_never_ran_in_a_thread_comes_to_the_next(handler, threads):
+def test_a_blocking_consumer_does_not_ack_if_the_handler_body_never_ran(handler, threads):
     with running(20) as cluster:
         with sync_consumer(cluster) as reader, pytest.raises(LocalProtocolError, match="run"):
             reader.run(handler, concurrency=threads)
@@ -45,7 +48,7 @@ def test_what_never_ran_in_a_thread_comes_to_the_next(handler, threads):
 
 
 @pytest.mark.parametrize("handler", [generator, HIDDEN[1]])
-def test_what_never_ran_on_the_loop_comes_to_the_next(handler):
+def test_an_async_consumer_does_not_ack_if_the_handler_body_never_ran(handler):
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 5)
@@ -59,8 +62,8 @@ def test_what_never_ran_on_the_loop_comes_to_the_next(handler):
     asyncio.run(main())
 
 
-def test_a_plain_function_processes_on_the_loop(caplog):
-    """And what it raises is to be read, with the lines that raised it."""
+def test_an_async_consumer_accepts_a_plain_function(caplog):
+    """An exception from the function is logged with its traceback."""
 
     async def main():
         async with FakeCluster() as cluster:
@@ -86,8 +89,8 @@ def test_a_plain_function_processes_on_the_loop(caplog):
     assert "offset=2" in failure.getMessage()
 
 
-def test_type_checkers_refuse_a_coroutine_for_the_synchronous_consumer(tmp_path):
-    """In the words they have for a coroutine that nobody awaits."""
+def test_mypy_rejects_a_coroutine_handler_for_the_blocking_consumer(tmp_path):
+    """The error mentions `Coroutine`, like the error for a missing await."""
     program = tmp_path / "program.py"
     program.write_text(
         """from dledger import PushConsumer, ReceivedMessage

@@ -1,4 +1,4 @@
-"""What programs have done around sends and handlers."""
+"""Tests for producer and consumer hooks."""
 
 import asyncio
 import contextvars
@@ -40,7 +40,7 @@ def from_json(work):
 
 
 class Log(list):
-    """Notes what it is called for, and how that ended."""
+    """A hook that records each call and its outcome."""
 
     @contextmanager
     def __call__(self, work):
@@ -57,14 +57,14 @@ class Log(list):
             REQUEST.reset(token)
 
 
-def test_serializers_work_in_every_way_of_sending_and_reading():
+def test_serializer_hooks_apply_to_every_send_and_consume_method():
     with running(0) as cluster:
         cluster.create_topic("t", 1)
         order = {"id": 1}
         message = Message("t", order)
         with Producer(nameserver=cluster.nameserver, hooks=[to_json]) as producer:
             producer.send(message)
-            producer.send(message)  # the same one: it was not changed
+            producer.send(message)  # the hook left the message unchanged
             producer.send_batch([message] * 2)
             producer.send_oneway(message)
         bodies = []
@@ -90,12 +90,12 @@ def test_serializers_work_in_every_way_of_sending_and_reading():
 
 
 @pytest.mark.parametrize("where", ["local", "broker"])
-def test_what_comes_again_is_read_anew(where):
+def test_a_redelivered_message_is_deserialized_from_the_original_body(where):
     async def main():
         async with FakeCluster() as cluster:
             cluster.create_topic("t", 1)
             async with AsyncProducer(nameserver=cluster.nameserver, hooks=[to_json]) as producer:
-                await producer.send(Message("t", {"long": "x" * 5000}))  # which is compressed
+                await producer.send(Message("t", {"long": "x" * 5000}))  # gets compressed
                 await producer.send(Message("t", {"long": ""}))
             seen = []
             async with consumer(cluster, hooks=[from_json], failed_messages=where) as reader:
@@ -114,7 +114,7 @@ def test_what_comes_again_is_read_anew(where):
     asyncio.run(main())
 
 
-def test_a_send_is_in_its_hooks_until_its_result():
+def test_a_send_hook_stays_open_until_the_send_completes():
     async def main():
         async with FakeCluster() as cluster:
             cluster.create_topic("t", 1)
@@ -143,7 +143,7 @@ def test_a_send_is_in_its_hooks_until_its_result():
     asyncio.run(main())
 
 
-def test_synchronous_clients_run_hooks_in_the_callers_context():
+def test_blocking_clients_run_hooks_in_the_callers_context():
     def commit(*_):
         return TransactionState.COMMIT
 
@@ -169,7 +169,7 @@ def test_synchronous_clients_run_hooks_in_the_callers_context():
         assert log == [("of this thread", 1, "ValueError")]
 
 
-def test_a_hook_that_fails_has_its_message_fail(caplog):
+def test_a_hook_failure_fails_the_message(caplog):
     async def main():
         async with FakeCluster() as cluster:
             await fill(cluster, 2, body=b"no json")
@@ -194,7 +194,7 @@ def test_a_hook_that_fails_has_its_message_fail(caplog):
     asyncio.run(main())
 
 
-def test_what_fails_after_a_send_does_not_change_its_result(caplog):
+def test_a_hook_failure_after_a_send_does_not_change_the_result(caplog):
     def broken(_work):
         yield
         raise ValueError("no more disk for measurements")

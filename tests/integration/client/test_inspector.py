@@ -1,4 +1,4 @@
-"""What became of a message, and quotas set by name, on real replicas."""
+"""Tests for the admin inspector on real replicas: `explain` and quota attributes."""
 
 import asyncio
 import time
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-def test_a_message_is_explained_from_log_to_dead_letter(tmp_path):
+def test_explain_reports_the_log_entry_replicas_and_dead_letters(tmp_path):
     async def handler(message):
         if message.body == b"bad":
             raise ValueError("no")
@@ -73,7 +73,7 @@ def test_a_message_is_explained_from_log_to_dead_letter(tmp_path):
     asyncio.run(run())
 
 
-async def test_a_replica_that_is_away_does_not_answer(tmp_path):
+async def test_explain_omits_a_stopped_replica(tmp_path):
     async with cluster(tmp_path) as group:
         await group.create_topic("t", queues=1)
         admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)
@@ -89,11 +89,11 @@ async def test_a_replica_that_is_away_does_not_answer(tmp_path):
                 holders = {copy.replica_id for copy in copies if copy.holds}
                 return holders if len(holders) == 2 else None
 
-            # The acknowledgement may have been that of the one that is away now.
+            # The stopped replica may have formed the quorum, so the other follower may lag.
             assert name not in await until(held_by_two, "two replicas hold it")
 
 
-async def test_a_producer_waits_for_its_quota(tmp_path):
+async def test_a_topic_quota_throttles_the_producer(tmp_path):
     async with cluster(tmp_path, count=1) as group:
         await group.create_topic("t", queues=1)
         admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)
@@ -115,7 +115,7 @@ async def test_a_producer_waits_for_its_quota(tmp_path):
             await producer.send(Message("t", b"x"))
 
 
-async def test_attributes_of_what_is_not_there_or_makes_no_sense(tmp_path):
+async def test_changing_attributes_rejects_unknown_names_and_invalid_values(tmp_path):
     async with cluster(tmp_path, count=1) as group:
         admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)
         async with admin:

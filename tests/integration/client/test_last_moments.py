@@ -1,4 +1,4 @@
-"""However a program or task ends, what its clients have taken is stored or reported, and soon."""
+"""Tests that clients promptly store or fail accepted messages on overload and shutdown."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def cluster():
 
 @pytest.mark.usefixtures("steady_time")
 @pytest.mark.parametrize("kind", ["delayed", "compressed"])
-async def test_a_long_wait_behind_others_costs_a_message_nothing(kind):
-    """What travels alone takes a request each: here twice as long as a send may take."""
+async def test_time_queued_behind_other_sends_does_not_count_toward_the_timeout(kind):
+    """Unbatchable messages need one request each, in total twice the send timeout."""
 
     async with FakeCluster() as cluster:
         cluster.create_topic("t", 1)
@@ -45,8 +45,8 @@ async def test_a_long_wait_behind_others_costs_a_message_nothing(kind):
 
 
 @pytest.mark.usefixtures("steady_time")
-def test_waiting_in_vain_ends_for_all_at_once():
-    """Once nothing is stored any more, those behind do not get their time one after the other."""
+def test_queued_sends_time_out_together_when_the_cluster_is_down():
+    """Queued sends must not each wait for a full timeout in sequence."""
 
     async def main():
         async with FakeCluster() as cluster:
@@ -69,10 +69,10 @@ def test_waiting_in_vain_ends_for_all_at_once():
     assert asyncio.run(main()) < 5
 
 
-# --- the end of a loop ------------------------------------------------------------------------
+# --- event loop shutdown --------------------------------------------------------------------------
 
 
-def test_messages_of_a_producer_that_nobody_closes_are_sent(cluster):
+def test_an_unclosed_producer_flushes_at_loop_shutdown(cluster):
     run_program(
         cluster,
         "unclosed-loop",
@@ -89,7 +89,7 @@ asyncio.run(main())
     assert stored(cluster, "unclosed-loop") == 2000
 
 
-def test_a_consumer_that_nobody_closes_commits(cluster):
+def test_an_unclosed_consumer_commits_at_shutdown(cluster):
     told = run_program(
         cluster,
         "unclosed-readers",
@@ -115,7 +115,7 @@ for _ in range(4):
     with Admin(nameserver=cluster.nameserver) as admin:
         for group in ("loop", "thread"):
             progress = admin.consumer_progress(group, "unclosed-readers")
-            assert sum(queue.lag for queue in progress) == 7, group  # the fourth is still in hand
+            assert sum(queue.lag for queue in progress) == 7, group  # the fourth is unacked
 
 
 WORKER = """
@@ -134,8 +134,8 @@ asyncio.run(main())
 """
 
 
-def test_ctrl_c_without_a_cluster_ends_a_loop_in_time():
-    """All tasks are cancelled at the same time: the client's own as well, if they were found."""
+def test_ctrl_c_exits_promptly_when_the_cluster_is_down():
+    """asyncio cancels every task it can find at once, which could include the client's."""
     with LocalCluster(replicas=1) as cluster:
         cluster.create_topic("orders", queue_count=1)
         child = subprocess.Popen(
@@ -150,13 +150,13 @@ def test_ctrl_c_without_a_cluster_ends_a_loop_in_time():
             began = time.monotonic()
             child.send_signal(signal.SIGINT)
             child.communicate(timeout=120)
-            assert time.monotonic() - began < 15  # a send may take 10 s
+            assert time.monotonic() - began < 15  # the send timeout is 10 s
         finally:
             child.kill()
             child.wait()
 
 
-def test_cancelling_close_ends_the_waiting_only(cluster):
+def test_cancelling_close_does_not_abort_pending_sends(cluster):
     told = run_program(
         cluster,
         "impatient",
@@ -182,8 +182,8 @@ asyncio.run(main())
 # --- signals ----------------------------------------------------------------------------------
 
 
-def test_a_signal_may_close_a_consumer_at_work(cluster):
-    """At any instruction: no lock of the interrupted thread is needed for it."""
+def test_a_signal_handler_can_close_a_busy_consumer(cluster):
+    """`close` must not need any lock that the interrupted thread may hold."""
     told = run_program(
         cluster,
         "busy",
@@ -218,7 +218,7 @@ tell("ended")
     assert told == [["ended"]]
 
 
-def test_a_signal_may_close_a_producer_at_work(cluster):
+def test_a_signal_handler_can_close_a_busy_producer(cluster):
     told = run_program(
         cluster,
         "sending",
@@ -248,7 +248,7 @@ tell(sent)
     assert told == [[stored(cluster, "sending")]]
 
 
-def test_two_ctrl_c_end_a_program_whose_handlers_do_not(cluster):
+def test_a_second_ctrl_c_exits_despite_stuck_handlers(cluster):
     program = """
 with Producer(nameserver=nameserver) as producer:
     for _ in range(8):
@@ -289,7 +289,7 @@ with PushConsumer("g", consume_from="earliest", config=config, **everything) as 
             child.send_signal(signal.SIGINT)
         began = time.monotonic()
         _, complaints = child.communicate(timeout=120)
-        assert time.monotonic() - began < 60  # it would wait for 100 s
+        assert time.monotonic() - began < 60  # the drain timeout is 100 s
     finally:
         child.kill()
         child.communicate()
@@ -299,8 +299,8 @@ with PushConsumer("g", consume_from="earliest", config=config, **everything) as 
 # --- traces -----------------------------------------------------------------------------------
 
 
-def test_traces_under_way_are_not_lost_by_closing(cluster, monkeypatch):
-    monkeypatch.setattr(tracing, "CLOSE_S", 60.0)  # however busy the machine is
+def test_close_does_not_lose_in_flight_traces(cluster, monkeypatch):
+    monkeypatch.setattr(tracing, "CLOSE_S", 60.0)  # enough for a busy machine
     cluster.create_topic("traced", queue_count=1)
     sent = []
     for turn in range(12):
@@ -308,7 +308,7 @@ def test_traces_under_way_are_not_lost_by_closing(cluster, monkeypatch):
         config = ProducerConfig(trace=True)
         with Producer("t", nameserver=cluster.nameserver, config=config) as producer:
             sent.append(producer.send(Message("traced", b"x")).message_id)
-            # They leave every 0.5 s: close a little before, at and after that moment.
+            # Traces are flushed every 0.5 s. Close just before, at and just after a flush.
             time.sleep(max(0.0, began + 0.495 + 0.002 * turn - time.monotonic()))
     with Admin(nameserver=cluster.nameserver) as admin:
         for message_id in sent:

@@ -1,4 +1,4 @@
-"""A program that makes and closes clients again and again, in one task, does not grow."""
+"""Tests that repeatedly opening and closing clients in one task does not leak memory."""
 
 import asyncio
 import gc
@@ -66,7 +66,7 @@ def left():
 
 
 @pytest.mark.parametrize("use", [run_handler, iterate, poll, close_early, send, look, pull])
-async def test_a_closed_client_is_gone(use):
+async def test_a_closed_client_is_garbage_collected(use):
     async with FakeCluster() as cluster:
         await fill(cluster, 10, 2)
         before = {id(found) for found in left()}

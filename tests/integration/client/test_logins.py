@@ -1,4 +1,4 @@
-"""Our clients at a cluster that asks who they are, at one that does not, and at RocketMQ's."""
+"""Tests for client credentials, login and the fallback to RocketMQ request signing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.remoting_peers import ScriptedHandler, run, serving
 ANN = Credentials(access_key="ann", secret_key="a secret of ann")
 
 
-def test_whose_a_client_is(tmp_path):
+def test_credentials_come_from_arguments_environment_or_file(tmp_path):
     path = tmp_path / "ann.toml"
     write_credentials(path, ANN)
     given = {"DLEDGER_ACCESS_KEY": "ann", "DLEDGER_SECRET_KEY": ANN.secret_key}
@@ -73,7 +73,7 @@ def test_a_connection_logs_in_before_its_first_request(tmp_path):
     run(main)
 
 
-def test_servers_that_know_no_logins_get_signed_requests():
+def test_requests_are_signed_if_the_server_does_not_support_login():
     def answer(connection, command):
         if command.code == RequestCode.AUTHENTICATE:
             connection.reply(command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
@@ -94,13 +94,11 @@ def test_servers_that_know_no_logins_get_signed_requests():
     run(main)
 
 
-def test_a_user_whom_nobody_takes_hears_it_at_once_and_troubles_nobody(
-    tmp_path, caplog, monkeypatch
-):
+def test_an_unknown_user_fails_fast_without_flooding_the_brokers(tmp_path, caplog, monkeypatch):
     own = make_credentials("root")
     path = tmp_path / "credentials.toml"
     write_credentials(path, own)
-    monkeypatch.setenv("DLEDGER_CREDENTIALS", str(path))  # for the cluster's own questions
+    monkeypatch.setenv("DLEDGER_CREDENTIALS", str(path))  # for the cluster's own requests
 
     async def main():
         async with AsyncLocalCluster(
@@ -128,4 +126,4 @@ def test_a_user_whom_nobody_takes_hears_it_at_once_and_troubles_nobody(
 
     run(main)
     refused = [line for line in caplog.messages if "refused: user=ann" in line]
-    assert 0 < len(refused) < 40  # it does not go on asking
+    assert 0 < len(refused) < 40  # no endless retries

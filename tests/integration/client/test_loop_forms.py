@@ -1,4 +1,4 @@
-"""No form of iteration acknowledges a message that was not processed.
+"""Tests that auto-ack never acknowledges an unprocessed message, in any form of iteration.
 
 Each form reads the messages 0, 1 and 2 and fails on 1. The exception is caught inside `with`.
 """
@@ -141,14 +141,14 @@ def test_break_commits(wrap):
 @pytest.mark.parametrize(
     "read", [lambda reader: next(iter(reader)), lambda reader: list(itertools.islice(reader, 1))]
 )
-def test_commit_acknowledges_a_message_in_doubt(read):
+def test_commit_acknowledges_a_message_with_an_unknown_outcome(read):
     with running(3) as cluster, sync_consumer(cluster) as reader:
         read(reader)
         reader.commit()
         assert committed(cluster) == {0: 1}
 
 
-def test_a_message_in_doubt_stays_open_for_manual_acknowledgement():
+def test_a_message_with_an_unknown_outcome_can_be_acked_manually():
     with running(3) as cluster:
         with sync_consumer(cluster, manual_ack=True) as reader:
             messages = [next(iter(reader)) for _ in range(3)]

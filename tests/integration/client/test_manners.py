@@ -1,4 +1,4 @@
-"""What clients do to brokers that refuse, and what they say to the people who write programs."""
+"""Tests for client backoff, queue selection, nameserver warnings and enum arguments."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from tests.support.scripted_producer import producer_config, run_producer
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 
-FULL = ResponseCode.SERVICE_NOT_AVAILABLE  # without a word of who leads: as with a full disk
+FULL = ResponseCode.SERVICE_NOT_AVAILABLE  # no leader hint, as with a full disk
 TWO_GROUPS = ("broker-a", "broker-b")
 
 
-def test_a_broker_with_a_full_disk_is_asked_at_longer_and_longer_intervals() -> None:
+def test_sends_to_a_broker_with_a_full_disk_back_off() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         cluster.group.refused["t"] = FULL
         with pytest.raises(SendFailedError) as failed:
@@ -36,7 +36,7 @@ def test_a_broker_with_a_full_disk_is_asked_at_longer_and_longer_intervals() -> 
     run_producer(scenario, producer_config(send_timeout_s=1.0))
 
 
-def test_a_message_does_not_run_to_and_fro_between_full_groups() -> None:
+def test_sends_back_off_when_all_broker_groups_are_full() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         for group in cluster.groups.values():
             group.refused["t"] = FULL
@@ -47,7 +47,7 @@ def test_a_message_does_not_run_to_and_fro_between_full_groups() -> None:
     run_producer(scenario, producer_config(send_timeout_s=1.0), group_names=TWO_GROUPS)
 
 
-def test_a_full_group_is_left_alone_while_another_takes_messages() -> None:
+def test_a_full_broker_group_is_avoided_while_another_accepts_sends() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         full, other = cluster.groups.values()
         full.refused["t"] = FULL
@@ -59,7 +59,7 @@ def test_a_full_group_is_left_alone_while_another_takes_messages() -> None:
     run_producer(scenario, group_names=TWO_GROUPS)
 
 
-def test_other_requests_to_a_leader_that_cannot_serve_pause_as_well() -> None:
+def test_admin_requests_to_an_unavailable_leader_back_off() -> None:
     async def main() -> None:
         session = SessionConfig(operation_timeout_s=1.0)
         async with FakeCluster() as cluster:
@@ -81,12 +81,12 @@ def test_other_requests_to_a_leader_that_cannot_serve_pause_as_well() -> None:
     asyncio.run(main())
 
 
-def test_producers_that_send_one_message_each_fill_all_queues() -> None:
+def test_one_shot_producers_spread_messages_over_all_queues() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             cluster.create_topic("t", queues=4)
             queues: set[int] = set()
-            for _ in range(100):  # enough of them, but once in 10^12 runs
+            for _ in range(100):  # misses a queue about once in 10^12 runs
                 async with AsyncProducer(nameserver=cluster.nameserver) as producer:
                     queues.add((await producer.send(Message("t", b"x"))).queue.queue_id)
                 if len(queues) == 4:
@@ -97,7 +97,7 @@ def test_producers_that_send_one_message_each_fill_all_queues() -> None:
 
 
 @pytest.mark.parametrize("kind", ["consumer", "producer"])
-def test_a_client_without_a_nameserver_says_so_and_when_it_is_back(
+def test_a_client_logs_nameserver_loss_and_recovery(
     caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     def told() -> list[str]:
@@ -121,7 +121,7 @@ def test_a_client_without_a_nameserver_says_so_and_when_it_is_back(
                 with pytest.raises(BrokerResponseError):
                     await client._session.ask_nameserver(RequestCode.GET_KV_CONFIG)
                 await until(2)
-                await client.close()  # before it misses the nameserver again
+                await client.close()  # before the nameserver stops again
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(main())
@@ -130,7 +130,7 @@ def test_a_client_without_a_nameserver_says_so_and_when_it_is_back(
     assert second.startswith("a nameserver answers again")
 
 
-def test_names_of_choices_are_taken_in_any_letter_case() -> None:
+def test_enum_arguments_accept_case_insensitive_names() -> None:
     for given in (ConsumeFrom.EARLIEST, "earliest", "Earliest", " CONSUME_FROM_FIRST_OFFSET "):
         assert one_of(ConsumeFrom, given, "consume_from") is ConsumeFrom.EARLIEST
     assert one_of(MessageModel, "broadcasting", "x") is MessageModel.BROADCASTING
@@ -141,7 +141,7 @@ def test_names_of_choices_are_taken_in_any_letter_case() -> None:
             one_of(ConsumeFrom, wrong, "consume_from")  # type: ignore[type-var]
 
 
-def test_a_consumer_takes_and_refuses_them_when_it_is_made() -> None:
+def test_a_consumer_validates_enum_arguments_on_construction() -> None:
     def make(**choices: str) -> PushConsumer:
         return PushConsumer("g", subscriptions={"t": "*"}, nameserver=f"{HOST}:1", **choices)
 

@@ -1,4 +1,4 @@
-"""Spans of clients, as the SDK exports them."""
+"""Tests for the client's OpenTelemetry spans and metrics, as exported by the SDK."""
 
 import asyncio
 import subprocess
@@ -23,7 +23,7 @@ AGENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
 class Spans:
-    """A provider that keeps what ends."""
+    """A tracer provider that collects finished spans in memory."""
 
     def __init__(self):
         self.exporter = InMemorySpanExporter()
@@ -45,8 +45,8 @@ def spans():
 
 
 @pytest.mark.parametrize("kind", ["threads", "asyncio"])
-def test_one_trace_from_a_request_to_the_second_attempt_of_its_consumer(spans, kind):
-    """An HTTP service answers a request, in which it sends; the first attempt to process fails."""
+def test_one_trace_covers_the_request_the_send_and_the_redelivery(spans, kind):
+    """An HTTP handler sends a message, and the first attempt to process the message fails."""
     attempts = []
 
     def handle(message):
@@ -99,8 +99,8 @@ def test_one_trace_from_a_request_to_the_second_attempt_of_its_consumer(spans, k
     assert send.attributes["server.address"] == "127.0.0.1"
 
 
-def test_a_trace_comes_from_java_and_goes_there(spans):
-    """Its agent writes the propagator's fields, or with clients of 5.x TRACE_CONTEXT alone."""
+def test_trace_context_is_compatible_with_java_clients(spans):
+    """The Java agent writes the propagator's fields, or only TRACE_CONTEXT for 5.x clients."""
     with running(0) as cluster:
         cluster.create_topic("t", 1)
         with Producer(nameserver=cluster.nameserver) as java:
@@ -128,10 +128,10 @@ def test_a_trace_comes_from_java_and_goes_there(spans):
         assert own["traceparent"] == own["TRACE_CONTEXT"]
         assert int(own["traceparent"][36:52], 16) == sent.span_id
         assert [tenant for _, tenant in seen] == [None, None, "blue", None, None]
-        assert "traceparent" in seen[4][0].properties  # baggage had no room
+        assert "traceparent" in seen[4][0].properties  # the baggage did not fit
 
 
-def test_batches_have_links(spans):
+def test_batch_spans_link_to_their_messages(spans):
     async def main():
         async with FakeCluster() as cluster:
             cluster.create_topic("t", 1)
@@ -158,7 +158,7 @@ def test_batches_have_links(spans):
     assert processed.status.description == "not ready"
 
 
-def test_all_clients_are_measured_if_the_program_wants_that():
+def test_the_instrumentor_traces_and_measures_all_clients():
     spans, reader = Spans(), InMemoryMetricReader()
     meters = MeterProvider([reader])
     ours.Instrumentor().instrument(tracer_provider=spans.provider, meter_provider=meters)
@@ -176,19 +176,19 @@ def test_all_clients_are_measured_if_the_program_wants_that():
         ours.Instrumentor().uninstrument()
     assert (EVERYWHERE.send, EVERYWHERE.handle) == ((), ())
     assert [span.name for span in spans.ended()] == ["send t", "send t", "receive t"]
-    for span in spans.ended()[1:]:  # in ms since the epoch, though a delay was given
+    for span in spans.ended()[1:]:  # absolute epoch ms, although the delay was relative
         assert span.attributes["messaging.rocketmq.message.delivery_timestamp"] > 1_700_000_000_000
     metrics = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
     found = {metric.name: len(metric.data.data_points) for metric in metrics}
     assert found == {
         "messaging.client.sent.messages": 1,
         "messaging.client.consumed.messages": 1,
-        "messaging.client.operation.duration": 3,  # one of them an error
+        "messaging.client.operation.duration": 3,  # one is an error
     }
     meters.shutdown()
 
 
-def test_without_it_nothing_is_loaded():
+def test_opentelemetry_is_not_imported_unless_used():
     program = (
         "import sys, dledger; place = {'nameserver': '127.0.0.1:1'}; dledger.Producer(**place);"
         "dledger.PushConsumer('g', subscriptions={'t': '*'}, **place);"

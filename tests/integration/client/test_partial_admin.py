@@ -1,4 +1,4 @@
-"""The command line's admin client leaves out broker groups that do not serve, and says why."""
+"""Tests for `PartialAdmin`, which skips and reports unavailable broker groups for the CLI."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.fake_cluster import FakeCluster
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-def test_groups_that_do_not_serve_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_broker_groups_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partial_cluster, "_PATIENCE_S", 0.3)
 
     async def main() -> None:

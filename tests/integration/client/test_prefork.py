@@ -1,4 +1,4 @@
-"""Small runs of the programs about clients in forked workers and the embedded cluster's end."""
+"""Smoke tests for the `prefork` and `embedded_cluster` scripts in benchmarks/."""
 
 import subprocess
 import sys
@@ -19,12 +19,12 @@ def run(program, *arguments):
 
 
 @pytest.mark.parametrize("kind", ["gunicorn", "pool", "executor"])
-def test_what_forked_workers_send_arrives_once(kind):
+def test_messages_from_forked_workers_arrive_exactly_once(kind):
     if kind == "gunicorn" and find_spec("gunicorn") is None:
         pytest.skip("gunicorn is not installed")
     run("prefork", "--messages", "400", kind)
 
 
 @pytest.mark.parametrize("kind", ["interrupted", "failing"])
-def test_the_embedded_cluster_leaves_nothing(kind):
+def test_the_embedded_cluster_cleans_up_after_an_abnormal_exit(kind):
     run("embedded_cluster", "--runs", "1", kind)

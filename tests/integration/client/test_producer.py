@@ -1,4 +1,4 @@
-"""The producer against a scripted cluster on real sockets."""
+"""Tests for producer batching, routing and lifecycle against a fake cluster on real sockets."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.scripted_producer import producer_config, run_producer
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-def test_send_says_where_the_message_is() -> None:
+def test_send_returns_the_queue_offset_and_message_id() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         result = await producer.send(
             Message("t", b"hello", tags="a", keys=["k"], properties={"p": "q"}, flag=9), queue=2
@@ -43,7 +43,7 @@ def test_send_says_where_the_message_is() -> None:
     run_producer(scenario)
 
 
-def test_too_late_to_recall_since_an_earlier_attempt_is_not_definite() -> None:
+def test_a_too_late_recall_is_not_definite_after_an_unknown_attempt() -> None:
     async def answered_late(*_: object) -> None:
         raise BrokerResponseError(ResponseCode.QUERY_NOT_FOUND, "gone", definite=False)
 
@@ -56,7 +56,7 @@ def test_too_late_to_recall_since_an_earlier_attempt_is_not_definite() -> None:
     run_producer(scenario)
 
 
-def test_messages_batch_by_themselves_and_every_result_is_its_own() -> None:
+def test_sends_are_batched_and_each_gets_its_own_result() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         results = await asyncio.gather(
             *(producer.send(Message("t", b"%d" % n, flag=n), queue=1) for n in range(3000))
@@ -71,7 +71,7 @@ def test_messages_batch_by_themselves_and_every_result_is_its_own() -> None:
     run_producer(scenario)
 
 
-def test_messages_for_any_queue_are_spread_by_batches() -> None:
+def test_unkeyed_messages_are_spread_over_queues_in_batches() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await asyncio.gather(*(producer.send(Message("t", b"x")) for _ in range(2000)))
         sizes = [len(cluster.group.log["t", number]) for number in range(4)]
@@ -79,12 +79,12 @@ def test_messages_for_any_queue_are_spread_by_batches() -> None:
         assert cluster.group.batch_sizes == [500, 500, 500, 500]
         cluster.group.batch_sizes.clear()
         await asyncio.gather(*(producer.send(Message("t", b"x")) for _ in range(600)))
-        assert cluster.group.batch_sizes == [500, 100]  # the queues share processors
+        assert cluster.group.batch_sizes == [500, 100]  # the queues share the same CPUs
 
     run_producer(scenario)
 
 
-def test_messages_are_spread_more_thinly_over_several_groups() -> None:
+def test_batches_are_smaller_with_several_broker_groups() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await asyncio.gather(*(producer.send(Message("t", b"x")) for _ in range(400)))
         for group in cluster.groups.values():
@@ -93,8 +93,8 @@ def test_messages_are_spread_more_thinly_over_several_groups() -> None:
     run_producer(scenario, group_names=("broker-a", "broker-b"))
 
 
-def test_topics_of_one_turn_are_sent_in_the_order_of_their_first_messages() -> None:
-    """Not in that of a set, which another process has in another order."""
+def test_topics_are_flushed_in_the_order_of_their_first_messages() -> None:
+    """The order must not depend on set iteration, which varies between processes."""
     names = [f"topic-{number}" for number in (5, 1, 7, 2, 8, 3)]
 
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
@@ -107,10 +107,10 @@ def test_topics_of_one_turn_are_sent_in_the_order_of_their_first_messages() -> N
     run_producer(scenario)
 
 
-def test_lone_messages_take_turns_over_the_queues() -> None:
+def test_single_messages_use_the_queues_round_robin() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         results = [await producer.send(Message("t", b"x")) for _ in range(8)]
-        first = results[0].queue.queue_id  # each producer begins elsewhere
+        first = results[0].queue.queue_id  # the first queue varies by producer
         turns = [(first + number) % 4 for number in range(8)]
         assert [result.queue.queue_id for result in results] == turns
         assert RequestCode.SEND_MESSAGE_V2 in cluster.group.replicas[0].requests
@@ -119,7 +119,7 @@ def test_lone_messages_take_turns_over_the_queues() -> None:
     run_producer(scenario)
 
 
-def test_a_key_keeps_its_queue() -> None:
+def test_a_shard_key_always_selects_the_same_queue() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         results = await asyncio.gather(
             *(producer.send(Message("t", b"x"), shard_key=f"k{n % 7}") for n in range(70))
@@ -130,7 +130,7 @@ def test_a_key_keeps_its_queue() -> None:
     run_producer(scenario)
 
 
-def test_large_messages_are_compressed_and_come_back() -> None:
+def test_large_messages_are_compressed_and_round_trip() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         body = b"abcdefgh" * 10_000
         await asyncio.gather(
@@ -161,7 +161,7 @@ def test_send_batch_is_stored_together() -> None:
 
 def test_batches_of_a_queue_share_a_request_and_each_gets_its_own_results() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
-        await producer.send(Message("t", b"first"), queue=1)  # its lane is known, and then busy
+        await producer.send(Message("t", b"first"), queue=1)  # creates the queue buffer
         cluster.group.batch_sizes.clear()
         lone = producer.send(Message("t", b"lone"), queue=1)
         await asyncio.sleep(0)
@@ -172,7 +172,7 @@ def test_batches_of_a_queue_share_a_request_and_each_gets_its_own_results() -> N
         one = producer.send(Message("t", b"one"), queue=1)
         results = await asyncio.gather(*batches)
         assert (await lone).queue_offset == 1
-        # A task begins later than a call: what was sent last stands before the batches.
+        # `send_batch` runs as a task and starts later, so the last `send` is stored first.
         assert (await one).queue_offset == 2
         assert cluster.group.batch_sizes == [1, 1 + 1 + 2 + 3 + 4]
         offsets = [[result.queue_offset for result in each] for each in results]
@@ -188,7 +188,7 @@ def test_batches_of_a_queue_share_a_request_and_each_gets_its_own_results() -> N
     run_producer(scenario)
 
 
-def test_batches_are_spread_over_the_queues_by_their_messages() -> None:
+def test_explicit_batches_are_spread_over_queues_by_message_count() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await producer.send(Message("t", b"so that the route is known"), queue=0)
         cluster.group.batch_sizes.clear()
@@ -199,11 +199,11 @@ def test_batches_are_spread_over_the_queues_by_their_messages() -> None:
     run_producer(scenario)
 
 
-def test_who_got_an_answer_sends_again_before_the_next_answer_is_handed_out() -> None:
+def test_woken_senders_send_again_before_the_next_response_is_dispatched() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await producer.send(Message("t", b"so that the route is known"), queue=0)
         before = producer.statistics().requests
-        cluster.group.send_delay_s = 0.05  # both answers come together
+        cluster.group.send_delay_s = 0.05  # both responses arrive together
         seen: dict[int, int] = {}
 
         async def work(queue: int) -> None:
@@ -217,7 +217,7 @@ def test_who_got_an_answer_sends_again_before_the_next_answer_is_handed_out() ->
     run_producer(scenario)
 
 
-def test_oneway_arrives() -> None:
+def test_a_oneway_message_is_stored() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await producer.send_oneway(Message("t", b"x"), queue=0)
         async with asyncio.timeout(30):
@@ -242,7 +242,7 @@ def test_an_unknown_topic_is_created_by_its_first_send() -> None:
     run_producer(scenario)
 
 
-def test_a_topic_that_nobody_creates_is_refused() -> None:
+def test_an_unknown_topic_is_rejected_without_auto_creation() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         with pytest.raises(RouteNotFoundError) as caught:
             await producer.send(Message("new", b"x"))
@@ -255,7 +255,7 @@ def test_a_topic_that_nobody_creates_is_refused() -> None:
     run_producer(scenario, auto_create=False)
 
 
-def test_a_queue_that_is_newer_than_our_route_is_found() -> None:
+def test_a_queue_missing_from_the_cached_route_triggers_a_refresh() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await producer.send(Message("t", b"x"), queue=0)
         cluster.group.topics.pop("t")
@@ -270,7 +270,7 @@ def test_a_queue_that_is_newer_than_our_route_is_found() -> None:
     run_producer(scenario)
 
 
-def test_sending_goes_on_without_nameservers_once_the_route_is_known() -> None:
+def test_sends_continue_without_nameservers_once_the_route_is_cached() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await producer.send(Message("t", b"x"), queue=0)
         await cluster.stop_nameserver()
@@ -283,7 +283,7 @@ def test_sending_goes_on_without_nameservers_once_the_route_is_known() -> None:
     run_producer(scenario)
 
 
-def test_a_nameserver_that_comes_back_soon_is_waited_for() -> None:
+def test_a_send_waits_for_a_nameserver_to_restart() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await cluster.stop_nameserver()
         future = producer.send(Message("t", b"x"))
@@ -295,7 +295,7 @@ def test_a_nameserver_that_comes_back_soon_is_waited_for() -> None:
     run_producer(scenario)
 
 
-def test_the_next_nameserver_is_asked_when_one_is_gone() -> None:
+def test_the_client_fails_over_to_the_next_nameserver() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             cluster.create_topic("t")
@@ -308,10 +308,10 @@ def test_the_next_nameserver_is_asked_when_one_is_gone() -> None:
     asyncio.run(main())
 
 
-# --- limits and life --------------------------------------------------------------------------
+# --- limits and lifecycle -------------------------------------------------------------------------
 
 
-def test_at_most_so_many_are_under_way() -> None:
+def test_in_flight_and_waiting_messages_are_limited() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         futures = [producer.send(Message("t", b"%d" % n), queue=0) for n in range(60)]
         assert producer.statistics().in_flight == 10
@@ -367,7 +367,7 @@ def test_a_producer_must_be_started() -> None:
     asyncio.run(main())
 
 
-def test_a_cancelled_wait_does_not_recall_the_message() -> None:
+def test_cancelling_the_future_does_not_cancel_the_send() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         future = producer.send(Message("t", b"x"), queue=0)
         future.cancel()

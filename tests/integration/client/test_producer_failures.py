@@ -1,4 +1,4 @@
-"""The producer when brokers fail, refuse or are silent."""
+"""Tests for producer retries and deduplication when brokers fail, reject or time out."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from tests.support.scripted_producer import distinct, producer_config, run_produ
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-def test_a_not_leader_answer_is_followed_at_once() -> None:
+def test_a_leader_hint_is_followed_immediately() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group
         cluster.stale_leader["broker-a"] = group.replicas[0].address
         group.elect(2)
         result = await producer.send(Message("t", b"x"), queue=0)
         assert result.attempts == 2
-        assert result.outcome_unknown_attempts == 0  # a refusal is definite
+        assert result.outcome_unknown_attempts == 0  # a rejection is definite
         assert group.bodies("t", 0) == [b"x"]
         assert RequestCode.SEND_MESSAGE_V2 not in group.replicas[1].requests
 
     run_producer(scenario)
 
 
-def test_fail_over_needs_little_more_than_the_election() -> None:
+def test_failover_takes_little_longer_than_the_election() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         loop = asyncio.get_running_loop()
         group = cluster.group
@@ -56,7 +56,7 @@ def test_fail_over_needs_little_more_than_the_election() -> None:
     run_producer(scenario)
 
 
-def test_a_leader_that_is_not_ready_is_asked_again_but_not_with_the_batch() -> None:
+def test_a_leader_that_is_not_ready_is_probed_without_resending_the_batch() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group
         await producer.send(Message("t", b"before"), queue=0)
@@ -74,7 +74,9 @@ def test_a_leader_that_is_not_ready_is_asked_again_but_not_with_the_batch() -> N
 
 @pytest.mark.parametrize("recognises", [False, True])
 @pytest.mark.parametrize("stored", [False, True])
-def test_order_is_kept_when_connections_break_under_batches(stored: bool, recognises: bool) -> None:
+def test_order_is_preserved_when_connections_break_during_sends(
+    stored: bool, recognises: bool
+) -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group
         group.send_delay_s = 0.002
@@ -90,7 +92,7 @@ def test_order_is_kept_when_connections_break_under_batches(stored: bool, recogn
         results = await asyncio.gather(*futures)
         bodies = group.bodies("t", 0)
         assert distinct(bodies) == [b"%d" % n for n in range(len(futures))]
-        # Whatever is there twice was announced as possibly there twice.
+        # Every duplicate was reported as having an attempt with an unknown outcome.
         unknown = {b"%d" % n for n, result in enumerate(results) if result.outcome_unknown_attempts}
         assert unknown
         twice = {body for body in bodies if bodies.count(body) > 1}
@@ -108,7 +110,7 @@ def test_order_is_kept_when_connections_break_under_batches(stored: bool, recogn
     run_producer(scenario, recognises=recognises)
 
 
-def test_attempts_of_one_batch_have_one_number_and_batches_do_not_share_any() -> None:
+def test_retries_reuse_the_sequence_number_and_new_batches_advance_it() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group
         group.replicas[0].faults += [Fault(store=True, close=True), Fault(store=True, close=True)]
@@ -130,7 +132,7 @@ def test_attempts_of_one_batch_have_one_number_and_batches_do_not_share_any() ->
     run_producer(scenario, recognises=True)
 
 
-def test_a_batch_that_may_be_stored_stays_together_when_its_first_message_expires() -> None:
+def test_a_possibly_stored_batch_is_not_split_when_a_message_expires() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group
         await producer.send(Message("t", b"a"), queue=0)
@@ -140,7 +142,7 @@ def test_a_batch_that_may_be_stored_stays_together_when_its_first_message_expire
         early = producer.send(Message("t", b"c"), queue=0)
         await asyncio.sleep(0.6)
         late = producer.send(Message("t", b"d"), queue=0)
-        # Both leave together after `slow`; the first two attempts are stored, but not answered.
+        # Both form one batch after `slow`. Its first two attempts are stored but get no response.
         group.send_delay_s = 0.0
         group.replicas[0].faults += [Fault(store=True), Fault(store=True)]
         assert (await slow).queue_offset == 1
@@ -157,7 +159,7 @@ def test_a_batch_that_may_be_stored_stays_together_when_its_first_message_expire
     run_producer(scenario, settings, recognises=True)
 
 
-def test_a_batch_that_may_be_stored_waits_for_its_group_and_others_do_not() -> None:
+def test_a_possibly_stored_batch_is_retried_in_the_same_broker_group() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await asyncio.gather(*(producer.send(Message("t", b"x")) for _ in range(500)))
         group = cluster.groups["broker-a"]
@@ -180,7 +182,7 @@ def test_a_batch_that_may_be_stored_waits_for_its_group_and_others_do_not() -> N
     run_producer(scenario, group_names=("broker-a", "broker-b"), recognises=True)
 
 
-def test_a_producer_may_send_without_numbers() -> None:
+def test_a_non_idempotent_producer_may_store_duplicates() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         cluster.group.replicas[0].faults.append(Fault(store=True, close=True))
         result = await producer.send(Message("t", b"x"), queue=0)
@@ -192,7 +194,7 @@ def test_a_producer_may_send_without_numbers() -> None:
     run_producer(scenario, producer_config(idempotent=False), recognises=True)
 
 
-def test_an_unknown_outcome_may_be_raised_instead() -> None:
+def test_an_unknown_outcome_raises_if_retry_unknown_is_off() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group
         group.replicas[0].faults.append(Fault(store=True, close=True))
@@ -209,7 +211,7 @@ def test_an_unknown_outcome_may_be_raised_instead() -> None:
     run_producer(scenario, producer_config(retry_unknown=False))
 
 
-def test_a_definite_refusal_after_an_unknown_attempt_is_not_definite() -> None:
+def test_a_rejection_after_an_unknown_attempt_is_not_definite() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         faults = cluster.group.replicas[0].faults
         faults += [Fault(store=True, close=True), Fault(code=13, ext={"dlOutcome": "refused"})]
@@ -221,7 +223,7 @@ def test_a_definite_refusal_after_an_unknown_attempt_is_not_definite() -> None:
     run_producer(scenario)
 
 
-def test_no_answer_is_unknown_and_tried_again() -> None:
+def test_a_timed_out_attempt_counts_as_unknown_and_is_retried() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         cluster.group.replicas[0].faults.append(Fault(store=True))
         result = await producer.send(Message("t", b"x"), queue=0)
@@ -231,14 +233,14 @@ def test_no_answer_is_unknown_and_tried_again() -> None:
     run_producer(scenario, producer_config(attempt_timeout_s=0.2))
 
 
-def test_a_silent_leader_is_left_as_soon_as_another_one_serves() -> None:
-    """A stopped process keeps its connections: only the others can tell that it is out."""
+def test_an_unresponsive_leader_is_abandoned_once_a_new_leader_serves() -> None:
+    """A frozen process keeps its connections open; only its peers can report the new leader."""
 
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         loop = asyncio.get_running_loop()
         group = cluster.group
         await producer.send(Message("t", b"before"), queue=0)
-        group.replicas[0].faults += [Fault(), Fault()]  # no answers
+        group.replicas[0].faults += [Fault(), Fault()]  # no responses
         loop.call_later(0.7, group.elect, 2)
         async with loop_time() as clock:
             result = await producer.send(Message("t", b"x"), queue=0)
@@ -249,8 +251,8 @@ def test_a_silent_leader_is_left_as_soon_as_another_one_serves() -> None:
     run_producer(scenario, producer_config(attempt_timeout_s=8.0))
 
 
-def test_a_request_is_repeated_at_the_next_leader_only_after_the_silent_one_was_cut_off() -> None:
-    """On a connection that stays, the first attempt may arrive when that replica leads again."""
+def test_a_retry_at_the_new_leader_closes_the_connection_to_the_old_one() -> None:
+    """Otherwise the first attempt could arrive after the old leader is elected again."""
 
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         session, (old, _, new) = producer.session, cluster.group.replicas
@@ -268,7 +270,7 @@ def test_a_request_is_repeated_at_the_next_leader_only_after_the_silent_one_was_
     run_producer(scenario)
 
 
-def test_time_runs_out_definitely_when_nothing_could_be_sent() -> None:
+def test_a_timeout_is_definite_if_nothing_was_sent() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group
         await producer.send(Message("t", b"x"), queue=0)
@@ -283,8 +285,8 @@ def test_time_runs_out_definitely_when_nothing_could_be_sent() -> None:
     run_producer(scenario, producer_config(send_timeout_s=0.4))
 
 
-def test_refusals_until_the_time_is_over_end_definitely() -> None:
-    """The last attempt, cut short by the deadline, made them unknown."""
+def test_a_timeout_after_only_rejections_is_definite() -> None:
+    """The deadline must not cut the last attempt short and make the outcome unknown."""
 
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         replica = cluster.group.replicas[0]
@@ -302,7 +304,7 @@ def test_refusals_until_the_time_is_over_end_definitely() -> None:
     run_producer(scenario, producer_config(send_timeout_s=0.5))
 
 
-def test_busy_brokers_get_a_pause() -> None:
+def test_busy_responses_are_retried() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         cluster.group.replicas[0].faults += [Fault(code=2), Fault(code=215), Fault(code=2)]
         result = await producer.send(Message("t", b"x"), queue=0)
@@ -311,7 +313,7 @@ def test_busy_brokers_get_a_pause() -> None:
     run_producer(scenario)
 
 
-def test_refusals_are_tried_a_few_times_and_then_told() -> None:
+def test_a_rejection_is_raised_after_three_attempts() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         cluster.group.refused["t"] = 16
         with pytest.raises(BrokerResponseError) as caught:
@@ -323,7 +325,7 @@ def test_refusals_are_tried_a_few_times_and_then_told() -> None:
     run_producer(scenario)
 
 
-def test_one_bad_message_does_not_take_its_batch_along() -> None:
+def test_an_invalid_message_does_not_fail_its_batch() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         cluster.group.poison.append(b"poison")
         results = await asyncio.gather(
@@ -342,7 +344,7 @@ def test_one_bad_message_does_not_take_its_batch_along() -> None:
     run_producer(scenario)
 
 
-def test_a_refused_batch_does_not_take_those_along_that_shared_its_request() -> None:
+def test_a_rejected_batch_does_not_fail_others_in_the_same_request() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await producer.send(Message("t", b"first"), queue=0)
         cluster.group.poison.append(b"bad")
@@ -362,7 +364,7 @@ def test_a_refused_batch_does_not_take_those_along_that_shared_its_request() -> 
     run_producer(scenario)
 
 
-def test_another_group_takes_over_what_any_queue_may_hold() -> None:
+def test_unkeyed_messages_fail_over_to_another_broker_group() -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         await asyncio.gather(*(producer.send(Message("t", b"x")) for _ in range(500)))
         cluster.groups["broker-a"].leader = None
@@ -397,7 +399,7 @@ def test_the_first_attempt_of_a_batch_needs_no_task() -> None:
         (Fault(), 1),
     ],
 )
-def test_a_first_attempt_that_ends_badly_is_followed_by_others(fault: Fault, unknown: int) -> None:
+def test_a_failed_first_attempt_is_retried(fault: Fault, unknown: int) -> None:
     async def scenario(cluster: FakeCluster, producer: AsyncProducer) -> None:
         group = cluster.group
         await producer.send(Message("t", b"before"), queue=0)
@@ -408,7 +410,7 @@ def test_a_first_attempt_that_ends_badly_is_followed_by_others(fault: Fault, unk
         assert [result.outcome_unknown_attempts for result in results] == [unknown, unknown]
         assert distinct(group.bodies("t", 0)) == [b"before", b"x", b"y"]
         assert producer.statistics().retries == 1
-        # Whatever became of it, it is waited for no more and takes no room.
+        # The failed attempt leaves no waiter and no in-flight slot behind.
         [connection] = [
             connection
             for connection in producer._session.remoting.connections

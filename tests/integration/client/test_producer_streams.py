@@ -1,4 +1,4 @@
-"""In a steady stream, messages for any queue gather behind the last small batch."""
+"""Tests that the producer accumulates unkeyed messages while a small batch is in flight."""
 
 import asyncio
 
@@ -20,7 +20,7 @@ def any_answer_is_quick(monkeypatch):
 
 
 async def requests_for(producer, messages):
-    """Sends in one turn; returns how many requests leave at its end."""
+    """Send in one loop iteration and return the number of requests issued at its end."""
     before = producer.statistics().requests
     for message in messages:
         producer.send(message)
@@ -42,7 +42,7 @@ def play(scenario, **settings):
     run_producer(known_and_slow, **settings)
 
 
-def test_what_comes_behind_a_small_batch_leaves_together_when_that_is_answered():
+def test_messages_behind_a_small_batch_are_sent_together_on_its_response():
     async def scenario(cluster, producer):
         assert [await requests_for(producer, [SMALL] * n) for n in (2, 1, 3)] == [1, 0, 0]
         await producer.wait_idle()
@@ -51,7 +51,7 @@ def test_what_comes_behind_a_small_batch_leaves_together_when_that_is_answered()
     play(scenario)
 
 
-def test_whom_the_answer_wakes_joins_those_that_have_waited():
+def test_a_sender_woken_by_the_response_joins_the_pending_batch():
     async def scenario(cluster, producer):
         first, _ = producer.send(SMALL), producer.send(SMALL)
         await asyncio.sleep(0)
@@ -80,7 +80,7 @@ def test_whom_the_answer_wakes_joins_those_that_have_waited():
         "a burst",
     ],
 )
-def test_nothing_waits_where_nothing_is_gained(first, second):
+def test_messages_are_not_held_back_if_batching_gains_nothing(first, second):
     async def scenario(_cluster, producer):
         assert await requests_for(producer, first) == 1
         assert await requests_for(producer, second) == 1
@@ -88,7 +88,7 @@ def test_nothing_waits_where_nothing_is_gained(first, second):
     play(scenario)
 
 
-def test_nothing_waits_behind_slow_answers(monkeypatch):
+def test_messages_are_not_held_back_if_responses_are_slow(monkeypatch):
     monkeypatch.setattr(accumulator, "_STREAM_ANSWER_MAX_S", 0.1)
 
     async def scenario(_cluster, producer):
@@ -115,9 +115,9 @@ def test_each_broker_group_has_its_own_stream():
     play(scenario, group_names=("broker-a", "broker-b"))
 
 
-def test_nothing_waits_for_the_further_attempts_of_a_batch():
+def test_messages_do_not_wait_for_the_retries_of_an_earlier_batch():
     async def scenario(cluster, producer):
-        cluster.group.replicas[cluster.group.leader].faults.append(Fault())  # never answered
+        cluster.group.replicas[cluster.group.leader].faults.append(Fault())  # no response
         first, _ = producer.send(SMALL), producer.send(SMALL)
         await asyncio.sleep(0)
         await producer.send(SMALL)

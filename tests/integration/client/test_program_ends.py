@@ -1,4 +1,4 @@
-"""The synchronous clients where a program calls them from: callbacks, finalizers, its own end."""
+"""Tests for blocking clients used from callbacks, finalizers, signal handlers and at exit."""
 
 import pytest
 
@@ -40,7 +40,7 @@ tell(ended.wait(60))
     assert stored(cluster, "callbacks") == 41
 
 
-def test_callbacks_have_been_called_when_the_producer_is_closed(cluster):
+def test_close_waits_for_done_callbacks(cluster):
     [[calls]] = run_program(
         cluster,
         "called",
@@ -55,8 +55,8 @@ tell(len(calls))
     assert calls == 100
 
 
-def test_what_runs_on_the_clients_own_thread_is_refused_there(cluster):
-    """A logging handler that sends, say: it would wait for itself."""
+def test_a_blocking_call_on_the_client_thread_is_rejected(cluster):
+    """For example, a logging handler that sends a message would deadlock."""
     [[error]] = run_program(
         cluster,
         "own-thread",
@@ -82,7 +82,7 @@ producer.send(Message(topic, b"x"))
 
 
 @pytest.mark.parametrize("cycle", [False, True])
-def test_a_client_closed_by_a_finalizer_lets_the_program_end(cluster, cycle):
+def test_closing_a_client_in_a_finalizer_does_not_block_exit(cluster, cycle):
     run_program(
         cluster,
         f"finalizer-{cycle}",
@@ -126,7 +126,7 @@ producer.close()
     assert told == [[False]]
 
 
-def test_messages_under_way_when_the_program_ends_are_sent(cluster):
+def test_in_flight_messages_are_flushed_at_interpreter_exit(cluster):
     run_program(
         cluster,
         "unclosed",
@@ -163,7 +163,7 @@ for _ in range(20):
     assert stored(cluster, "together") == 20
 
 
-def test_ctrl_c_shows_the_programs_own_lines(cluster):
+def test_the_ctrl_c_traceback_hides_client_internals(cluster):
     [[places]] = run_program(
         cluster,
         "ctrl-c",
@@ -179,4 +179,4 @@ with SimpleConsumer("simple", **everything) as consumer:
         tell(traceback.format_exc().count("File "))
 """,
     )
-    assert places <= 3  # the program's, and two of ours
+    assert places <= 3  # one program frame and two client frames

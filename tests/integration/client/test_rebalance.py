@@ -1,4 +1,4 @@
-"""Groups share queues out at once when members come and go, and through a change of leader."""
+"""Tests for consumer group rebalancing on membership changes and leader failover."""
 
 import asyncio
 import contextlib
@@ -20,7 +20,7 @@ QUEUES = 8
 
 
 def member(cluster, **settings):
-    # Nothing happens by the clock within this test: intervals of half a minute and more.
+    # Intervals of 30 s or more keep periodic tasks from triggering a rebalance.
     settings = {"rebalance_interval_s": 60.0, "suspend_s": 0.5, **settings}
     session = SessionConfig(heartbeat_s=30.0, route_poll_s=30.0)
     return AsyncPushConsumer(
@@ -50,7 +50,7 @@ async def shared_out(count, **settings):
 
 
 @pytest.mark.parametrize("strategy", ["AVG", "AVG_BY_CIRCLE"])
-async def test_members_that_come_and_go_are_noticed_at_once(strategy):
+async def test_a_join_or_leave_triggers_an_immediate_rebalance(strategy):
     async with shared_out(1, strategy=strategy) as (cluster, members):
         began = time.monotonic()
         async with member(cluster, strategy=strategy) as other:
@@ -60,11 +60,11 @@ async def test_members_that_come_and_go_are_noticed_at_once(strategy):
             began = time.monotonic()
         await until(lambda: is_shared_out(members), "the one that stays takes all again")
         left = time.monotonic() - began
-        assert max(joined, left) < 25, (joined, left)  # less than any interval
+        assert max(joined, left) < 25, (joined, left)  # shorter than every interval
 
 
-async def test_shares_stay_the_same_through_a_change_of_leader():
-    """A new leader knows all members at once: nobody gives up a queue, or takes another's."""
+async def test_assignments_are_stable_across_a_failover():
+    """The new leader already knows all members, so no queue is revoked or reassigned."""
 
     async with shared_out(3) as (cluster, members):
         before = [each.assignment for each in members]
@@ -74,7 +74,7 @@ async def test_shares_stay_the_same_through_a_change_of_leader():
         while time.monotonic() < calm:
             assert [each.assignment for each in members] == before
             await asyncio.sleep(0.01)
-        # The one that comes back knows nobody; it hears of all before it may lead.
+        # The restarted replica knows no members; it must learn them all before it may lead.
         await cluster.restart(killed)
         await cluster.wait_until_serving()
         calm = time.monotonic() + 2.5
@@ -83,7 +83,7 @@ async def test_shares_stay_the_same_through_a_change_of_leader():
             await asyncio.sleep(0.01)
 
 
-async def test_each_member_reads_what_it_is_told_to():
+async def test_the_config_strategy_assigns_the_configured_queues():
     async with AsyncLocalCluster(replicas=1) as cluster:
         await cluster.create_topic(TOPIC, queue_count=QUEUES)
         told = [MessageQueue(TOPIC, "broker-a", number) for number in (1, 6)]

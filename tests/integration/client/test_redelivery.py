@@ -1,4 +1,4 @@
-"""What a push consumer does with messages that its handler could not process."""
+"""Tests for redelivery and dead-lettering of failed messages in the push consumer."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def offsets(cluster: FakeCluster) -> dict[tuple[str, int], int]:
 
 
 @pytest.mark.parametrize("how", ["exception", "nack"])
-def test_a_failed_message_goes_back_and_comes_again_under_its_own_topic(how: str) -> None:
+def test_a_failed_message_is_redelivered_under_its_original_topic(how: str) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 20)
@@ -80,7 +80,7 @@ def test_a_failed_message_goes_back_and_comes_again_under_its_own_topic(how: str
             assert attempts == {b"%d" % n: 3 if n == 7 else 1 for n in range(20)}
             assert {message.topic for message in seen} == {"t"}
             assert [m.reconsume_times for m in seen if m.body == b"7"] == [0, 1, 2]
-            # Nothing holds the group back, and the retries are committed as well.
+            # The failure does not hold back the offsets, and the retry topic is committed too.
             assert offsets(cluster) == {("t", 0): 10, ("t", 1): 10, ("%RETRY%cg", 0): 2}
             first, _ = cluster.group.sent_back
             assert (first.group, first.max_reconsume_times) == ("cg", 5)
@@ -98,7 +98,7 @@ def test_a_failed_message_goes_back_and_comes_again_under_its_own_topic(how: str
     [(2, 5, 3), (0, 5, 1), (None, 1, 2)],
     ids=["own maximum", "none at all", "maximum of the group"],
 )
-def test_in_order_a_message_that_always_fails_is_a_dead_letter_in_the_end(
+def test_an_ordered_consumer_dead_letters_a_message_that_always_fails(
     own: int | None, of_the_group: int, calls: int
 ) -> None:
     async def main() -> None:
@@ -126,7 +126,7 @@ def test_in_order_a_message_that_always_fails_is_a_dead_letter_in_the_end(
     asyncio.run(main())
 
 
-def test_iteration_can_reject_too_and_give_up_for_good() -> None:
+def test_an_iterating_consumer_can_nack_and_dead_letter() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 10)
@@ -145,7 +145,7 @@ def test_iteration_can_reject_too_and_give_up_for_good() -> None:
     asyncio.run(main())
 
 
-def test_what_the_broker_does_not_take_stays_here() -> None:
+def test_a_message_is_redelivered_locally_if_send_back_fails() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 4)
@@ -168,7 +168,7 @@ def test_what_the_broker_does_not_take_stays_here() -> None:
     asyncio.run(main())
 
 
-def test_what_the_broker_does_not_hold_any_more_is_sent_again() -> None:
+def test_a_message_the_broker_no_longer_has_is_resent_to_the_retry_topic() -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 4)
@@ -191,7 +191,7 @@ def test_what_the_broker_does_not_hold_any_more_is_sent_again() -> None:
     asyncio.run(main())
 
 
-def test_an_error_that_cannot_travel_or_be_told_is_a_failure_all_the_same() -> None:
+def test_an_unprintable_or_unencodable_exception_still_causes_redelivery() -> None:
     class Silent(Exception):
         def __str__(self) -> str:
             raise ValueError("no words")
@@ -216,7 +216,7 @@ def test_an_error_that_cannot_travel_or_be_told_is_a_failure_all_the_same() -> N
     asyncio.run(main())
 
 
-def test_rejections_are_checked_and_become_levels() -> None:
+def test_nack_delays_are_validated_and_mapped_to_delay_levels() -> None:
     message = ReceivedMessage(topic="t", body=b"")
     for delay in (-1, float("nan"), datetime.timedelta(days=-1)):
         with pytest.raises(InvalidParameterError):
@@ -233,7 +233,7 @@ def test_rejections_are_checked_and_become_levels() -> None:
 BROADCAST = MessageModel.BROADCASTING
 
 
-def test_every_broadcast_consumer_gets_everything_and_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_each_broadcast_consumer_gets_all_messages_and_resumes_locally(tmp_path: Path) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 30)
@@ -252,13 +252,13 @@ def test_every_broadcast_consumer_gets_everything_and_goes_on_where_it_was(tmp_p
                     assert len(one.assignment) == 2
                 for bodies in got:
                     assert sum(bodies.values()) == len(bodies) == expected
-            assert offsets(cluster) == {}  # nothing of it at the brokers
+            assert offsets(cluster) == {}  # no offsets on the brokers
 
     asyncio.run(main())
     assert sorted(path.name for path in tmp_path.glob("*.json")) == ["cg.2.json", "cg.json"]
 
 
-def test_a_failed_broadcast_message_comes_again_here(tmp_path: Path) -> None:
+def test_a_failed_broadcast_message_is_redelivered_locally(tmp_path: Path) -> None:
     async def main() -> None:
         async with FakeCluster() as cluster:
             await fill(cluster, 4)
@@ -295,7 +295,7 @@ def test_a_damaged_offset_file_is_not_overwritten(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_the_synchronous_consumer_broadcasts_too(tmp_path: Path) -> None:
+def test_the_blocking_consumer_accepts_the_broadcasting_model(tmp_path: Path) -> None:
     config = PushConsumerConfig(offset_directory=str(tmp_path))
     consumer = PushConsumer(
         "cg",

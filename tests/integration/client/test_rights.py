@@ -1,4 +1,4 @@
-"""What our Python client makes of missing rights: each refusal reaches the program that asked."""
+"""Tests that the client reports missing permissions to the caller."""
 
 import time
 from functools import partial
@@ -31,8 +31,8 @@ def rights(tmp_path_factory):
         yield found
 
 
-def test_a_producer_needs_no_more_than_its_topic(rights):
-    """Neither to find the leader nor for a delay does it ask what it is refused."""
+def test_a_producer_needs_only_permission_on_its_topic(rights):
+    """Neither leader discovery nor a delayed send issues a request that is denied."""
     sender = rights.user("sender", ("Topic:orders", "Pub"))
     config = ProducerConfig(attempt_timeout_s=50.0, send_timeout_s=100.0)
     with Producer("p", **sender, config=config) as producer:
@@ -48,7 +48,7 @@ def test_a_producer_needs_no_more_than_its_topic(rights):
     assert rights.refusals("sender") == []
 
 
-def test_a_refused_send_names_the_right(rights):
+def test_a_denied_send_names_the_missing_permission(rights):
     stranger = rights.user("stranger")
     with Producer("p", **stranger) as producer, pytest.raises(PermissionDeniedError) as refused:
         producer.send(Message("orders", b"x"))
@@ -57,7 +57,7 @@ def test_a_refused_send_names_the_right(rights):
     assert refused.value.definite
 
 
-def test_a_message_that_may_not_be_read_is_not_called_missing(rights):
+def test_a_denied_message_lookup_is_not_reported_as_not_found(rights):
     with Producer("p", **rights.own) as producer:
         sent = producer.send(Message("orders", b"secret"))
     curious = rights.user("curious", ("Topic:other", "Sub"))
@@ -86,7 +86,7 @@ CONSUMERS = {
 
 
 @pytest.mark.parametrize("kind", CONSUMERS)
-def test_a_consumer_without_a_right_does_not_start(rights, kind, tmp_path):
+def test_a_consumer_without_permission_fails_to_start(rights, kind, tmp_path):
     make = partial(CONSUMERS[kind], tmp_path)
     with pytest.raises(PermissionDeniedError, match=f"user {kind} needs Sub on Group:g"):
         make(**rights.user(kind)).start()
@@ -101,7 +101,7 @@ def test_a_consumer_without_a_right_does_not_start(rights, kind, tmp_path):
         make(**{**who, "secret_key": "some other secret"}).start()
 
 
-def test_a_consumer_whose_right_was_taken_away_goes_on_when_it_is_back(rights, caplog):
+def test_a_consumer_resumes_when_a_revoked_permission_is_restored(rights, caplog):
     own = rights.own
     who = rights.user("worker", ("Group:w", "Sub"), ("Topic:orders", "Sub"))
 

@@ -1,4 +1,4 @@
-"""Where a pull consumer begins: by offset, by time, at the ends; and what it leaves out."""
+"""Tests for seeking and filtering in the pull consumer."""
 
 import datetime
 import threading
@@ -27,7 +27,7 @@ def filled(cluster, request):
             producer.send(Message(topic, b"%d" % number, properties={"n": str(number)}))
             stored.append(int(time.time() * 1000))
             while int(time.time() * 1000) <= stored[-1]:
-                pass  # the next one is of another millisecond
+                pass  # give the next message a later timestamp
     with PullConsumer("reader", nameserver=cluster.nameserver) as consumer:
         yield consumer, consumer.queues(topic)[0], stored
 
@@ -36,7 +36,7 @@ def read(consumer, queue, **options):
     return [message.body for message in consumer.pull(queue, timeout_s=0, **options)]
 
 
-def test_by_offset_and_to_the_ends(filled):
+def test_seek_to_an_offset_the_beginning_and_the_end(filled):
     consumer, queue, _ = filled
     consumer.seek(queue, 3)
     assert read(consumer, queue) == [b"3"]
@@ -46,7 +46,7 @@ def test_by_offset_and_to_the_ends(filled):
     assert read(consumer, queue) == []
 
 
-def test_by_time(filled):
+def test_seek_to_a_time(filled):
     consumer, queue, stored = filled
     assert consumer.seek_to_time(queue, stored[1] + 1) == 2
     assert read(consumer, queue) == [b"2", b"3"]
@@ -56,7 +56,7 @@ def test_by_time(filled):
     assert consumer.seek_to_time(queue, stored[-1] + 60_000) == 4
 
 
-def test_a_time_that_makes_no_sense_is_refused_and_moves_nothing(filled):
+def test_an_invalid_time_is_rejected_and_keeps_the_position(filled):
     consumer, queue, _ = filled
     consumer.seek(queue, 3)
     for wrong in (-1, datetime.datetime(2026, 1, 1)):  # noqa: DTZ001
@@ -65,12 +65,12 @@ def test_a_time_that_makes_no_sense_is_refused_and_moves_nothing(filled):
     assert consumer.position(queue) == 3
 
 
-def test_a_condition_in_sql(filled):
+def test_pull_applies_an_sql_filter(filled):
     consumer, queue, _ = filled
     assert read(consumer, queue, expression=Sql("n BETWEEN 1 AND 2")) == [b"1", b"2"]
 
 
-def test_a_pull_that_waits_goes_on_where_another_thread_seeks(filled):
+def test_a_blocked_pull_follows_a_seek_from_another_thread(filled):
     consumer, queue, _ = filled
     consumer.seek(queue, 4)
     found = []
@@ -83,7 +83,7 @@ def test_a_pull_that_waits_goes_on_where_another_thread_seeks(filled):
     assert consumer.position(queue) == 4
 
 
-def test_the_position_follows_a_group_that_was_moved(filled, cluster):
+def test_the_position_follows_an_offset_reset(filled, cluster):
     consumer, queue, _ = filled
     consumer.seek(queue, 4)
     consumer.commit()
@@ -97,7 +97,7 @@ def test_the_position_follows_a_group_that_was_moved(filled, cluster):
         read(consumer, queue)
 
 
-def test_a_pull_that_waits_ends_when_another_thread_closes_its_consumer(filled, cluster):
+def test_a_blocked_pull_returns_when_another_thread_closes_the_consumer(filled, cluster):
     _, queue, _ = filled
     consumer = PullConsumer("other", nameserver=cluster.nameserver)
     consumer.start()

@@ -1,4 +1,4 @@
-"""A broker group without a leader holds up nobody but the readers of its own queues."""
+"""Tests that a leaderless broker group does not stall consumption from other broker groups."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 QUEUES = 4
-SOON_S = 5.0  # a request to a group that does not answer is given up after 3 s at the earliest
+SOON_S = 5.0  # a request to an unresponsive broker group takes at least 3 s to time out
 
 
 @asynccontextmanager
 async def half_dead() -> AsyncIterator[FakeCluster]:
-    """The first of two groups loses its majority when `die` is called."""
+    """Yield a cluster of two broker groups; `lose_quorum` makes the first leaderless."""
     async with FakeCluster(group_names=("broker-a", "broker-b")) as cluster:
         cluster.create_topic("t", QUEUES)
         yield cluster
 
 
 def member(cluster: FakeCluster, name: str, **changes: float) -> AsyncPushConsumer:
-    """Returns one that gets its share in the order of names: the last one the healthy queues."""
+    """Return a consumer with client ID `name`; the last ID gets the healthy queues."""
     return consumer(cluster, session=dataclasses.replace(QUICK, client_id=name), **changes)
 
 
@@ -51,7 +51,7 @@ def healthy(members: list[AsyncPushConsumer]) -> Counter[int]:
     )
 
 
-async def test_the_queues_of_other_groups_are_still_shared_out() -> None:
+async def test_queues_of_healthy_broker_groups_are_still_rebalanced() -> None:
     async with half_dead() as cluster:
         members = [member(cluster, name) for name in "abc"]
         async with members[0]:
@@ -65,7 +65,7 @@ async def test_the_queues_of_other_groups_are_still_shared_out() -> None:
                 await until(lambda: healthy(both) == every and healthy(both[1:]), within_s=SOON_S)
 
 
-async def test_a_queue_that_moves_meanwhile_is_committed_first() -> None:
+async def test_a_healthy_queue_is_committed_before_it_is_reassigned() -> None:
     async with half_dead() as cluster:
         first, second = (member(cluster, name, commit_interval_s=60.0) for name in "ab")
         seen: Counter[tuple[str, int, bytes]] = Counter()
@@ -89,11 +89,11 @@ async def test_a_queue_that_moves_meanwhile_is_committed_first() -> None:
                 first.stop()
                 second.stop()
                 await asyncio.gather(*running)
-        assert set(seen.values()) == {2}  # what was sent twice, and nothing else
+        assert set(seen.values()) == {2}  # each body was sent twice; no redeliveries
 
 
 async def fill_healthy(cluster: FakeCluster) -> None:
-    """Sends 80 messages to the group that is left."""
+    """Send 80 messages to the healthy broker group."""
     group = cluster.groups.pop("broker-a")
     try:
         await fill(cluster, 80, QUEUES)
@@ -101,7 +101,7 @@ async def fill_healthy(cluster: FakeCluster) -> None:
         cluster.groups = {"broker-a": group, **cluster.groups}
 
 
-async def test_a_consumer_that_starts_meanwhile_is_told_that_queues_were_shared_out() -> None:
+async def test_wait_assigned_succeeds_for_a_consumer_started_during_the_outage() -> None:
     async with half_dead() as cluster:
         await die(cluster)
         async with consumer(cluster, session=QUICK) as reader:
@@ -109,7 +109,7 @@ async def test_a_consumer_that_starts_meanwhile_is_told_that_queues_were_shared_
             assert healthy([reader]) == Counter(range(QUEUES))
 
 
-async def test_commits_of_other_groups_are_made_in_time() -> None:
+async def test_commits_to_healthy_broker_groups_are_not_delayed() -> None:
     settings = {"session": QUICK, "commit_interval_s": 0.1}
     async with half_dead() as cluster, consumer(cluster, **settings) as reader:
         await until(lambda: len(reader.assignment) == 2 * QUEUES)
@@ -119,7 +119,7 @@ async def test_commits_of_other_groups_are_made_in_time() -> None:
             assert await reader.poll(5) is not None
         await die(cluster)
         await reader.poll(0)
-        await asyncio.sleep(0.3)  # a commit to the dead group is under way
+        await asyncio.sleep(0.3)  # a commit to the leaderless broker group is in flight
         await fill_healthy(cluster)
         before = sum(cluster.groups["broker-b"].offsets.values())
         for _ in range(80):

@@ -1,4 +1,4 @@
-"""The simple consumer against real brokers in this process: one group, two groups, fail-over."""
+"""Tests for the simple (pop) consumer against in-process brokers, including failover."""
 
 import asyncio
 import time
@@ -42,7 +42,7 @@ def simple(cluster, group="g", **more):
 
 
 async def receive_all(consumer, *, until, **more):
-    """Receives until so many different messages came, or for a minute."""
+    """Receive until `until` distinct messages have arrived or a minute has passed."""
     found = {}
     deadline = time.monotonic() + 60
     while len(found) < until and time.monotonic() < deadline:
@@ -60,7 +60,7 @@ def with_cluster(scenario, *, groups=1, replicas=1):
     asyncio.run(run())
 
 
-def test_what_is_acknowledged_is_done_and_the_rest_comes_again():
+def test_only_unacked_messages_are_redelivered():
     async def scenario(cluster):
         await produce(cluster, 10)
         async with simple(cluster) as consumer:
@@ -108,8 +108,8 @@ def test_every_message_goes_to_one_member():
     with_cluster(scenario, groups=2)
 
 
-def test_a_leader_dies_between_receive_and_acknowledgement():
-    """Acknowledged stays acknowledged, by handles of the dead leader too; the rest comes again."""
+def test_acks_survive_a_failover():
+    """Receipt handles from the old leader stay valid, and unacked messages are redelivered."""
 
     async def scenario(cluster):
         await produce(cluster, 12)
@@ -133,7 +133,7 @@ def test_a_leader_dies_between_receive_and_acknowledgement():
     with_cluster(scenario, replicas=3)
 
 
-def test_a_receive_that_waits_goes_on_at_the_next_leader():
+def test_a_blocked_receive_continues_at_the_new_leader():
     async def scenario(cluster):
         async with simple(cluster) as consumer:
             assert await consumer.receive(wait_s=0) == []
@@ -167,7 +167,7 @@ def test_filters_and_subscriptions():
     with_cluster(scenario)
 
 
-def test_a_group_goes_from_pushing_to_popping_with_what_failed_before():
+def test_pending_redeliveries_survive_a_switch_from_push_to_pop():
     async def scenario(cluster):
         await produce(cluster, 4)
         push = AsyncPushConsumer(
@@ -182,7 +182,7 @@ def test_a_group_goes_from_pushing_to_popping_with_what_failed_before():
                 message = await push.poll(60)
                 if message.body == b"2":
                     message.nack(0.0)
-            # Asking for the next one finishes the last.
+            # Polling again completes the previous message.
             again = await push.poll(60)
             assert again.body == b"2"
             again.nack(0.5)
@@ -198,7 +198,7 @@ def test_a_group_goes_from_pushing_to_popping_with_what_failed_before():
     with_cluster(scenario)
 
 
-def test_bad_arguments_are_refused():
+def test_invalid_arguments_are_rejected():
     with pytest.raises(ConfigError):
         AsyncSimpleConsumer("g", subscriptions={}, nameserver="127.0.0.1:1")
     with pytest.raises(ConfigError):
@@ -231,7 +231,7 @@ def test_bad_arguments_are_refused():
     with_cluster(scenario)
 
 
-def test_the_synchronous_front():
+def test_the_blocking_simple_consumer_receives_and_acks():
     async def scenario(cluster):
         await produce(cluster, 2)
 
@@ -254,7 +254,7 @@ def test_the_synchronous_front():
     with_cluster(scenario)
 
 
-def test_what_waits_is_not_taken_until_it_is_received():
+def test_wait_messages_does_not_lease_messages():
     async def scenario(cluster):
         async with simple(cluster) as one, simple(cluster) as other:
             waiting = asyncio.create_task(one.wait_messages(20))
@@ -267,7 +267,7 @@ def test_what_waits_is_not_taken_until_it_is_received():
     with_cluster(scenario)
 
 
-def test_a_rejected_message_is_a_dead_letter():
+def test_a_rejected_message_is_dead_lettered():
     async def scenario(cluster):
         async with simple(cluster) as consumer:
             await produce(cluster, 1)

@@ -1,4 +1,4 @@
-"""Members of one group that subscribe to different things."""
+"""Tests for consumer groups whose members have different subscriptions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def topics(consumer: AsyncPushConsumer) -> Counter[str]:
     return Counter(queue.topic for queue in consumer.assignment)
 
 
-async def test_each_topic_is_shared_out_among_those_that_subscribe_to_it() -> None:
+async def test_a_topic_is_assigned_only_to_its_subscribers() -> None:
     async with AsyncLocalCluster(replicas=1) as cluster:
         for topic in ("orders", "payments"):
             await cluster.create_topic(topic, queue_count=QUEUES)
@@ -53,7 +53,7 @@ async def test_each_topic_is_shared_out_among_those_that_subscribe_to_it() -> No
             await until(lambda: topics(other) == {"payments": half})
 
 
-async def test_a_member_that_filters_in_another_way_is_refused() -> None:
+async def test_a_member_with_a_conflicting_filter_is_rejected() -> None:
     async with AsyncLocalCluster(replicas=1) as cluster:
         await cluster.create_topic("orders", queue_count=QUEUES)
         place = {"nameserver": cluster.nameserver}
@@ -75,7 +75,7 @@ async def test_a_member_that_filters_in_another_way_is_refused() -> None:
             pass
 
 
-async def test_a_retried_message_is_handled_by_nobody_who_does_not_subscribe_to_it() -> None:
+async def test_a_redelivered_message_is_not_handled_by_a_non_subscriber() -> None:
     async with AsyncLocalCluster(replicas=1) as cluster:
         for topic in ("orders", "payments"):
             await cluster.create_topic(topic, queue_count=1)

@@ -1,4 +1,4 @@
-"""The synchronous fronts, from one thread and from several."""
+"""Tests for the blocking clients, used from one thread and from several."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.support.waiting import wait_until
 
 @contextmanager
 def running(**settings: object) -> Iterator[FakeCluster]:
-    """A fake cluster on a thread of its own."""
+    """Run a fake cluster on a background thread."""
     loop = BackgroundLoop("fake cluster")
     loop.start()
     cluster = FakeCluster(**settings)  # type: ignore[arg-type]
@@ -101,7 +101,7 @@ def test_several_threads_share_a_producer() -> None:
         assert len(sender.queues("t")) == 4
 
 
-def test_a_wrong_type_is_told_to_its_caller() -> None:
+def test_an_argument_of_the_wrong_type_raises_in_the_caller() -> None:
     with running() as cluster, producer(cluster) as sender:
         with pytest.raises(AttributeError):
             sender.send("not a message")  # type: ignore[arg-type]
@@ -166,7 +166,7 @@ def test_several_threads_iterate() -> None:
             for thread in threads:
                 thread.start()
             wait_until(lambda: len(seen) >= 1000)
-            time.sleep(0.2)  # for what comes again, if anything does
+            time.sleep(0.2)  # allow time for unexpected redeliveries
             consumer.stop()
             for thread in threads:
                 thread.join(60)
@@ -175,7 +175,7 @@ def test_several_threads_iterate() -> None:
 
 
 @pytest.mark.parametrize("threads", [1, 4])
-def test_a_handler_in_threads(threads: int) -> None:
+def test_run_processes_and_redelivers_messages_in_threads(threads: int) -> None:
     with running() as cluster:
         fill(cluster, 100)
         lock = threading.Lock()
@@ -221,7 +221,7 @@ def test_close_from_another_thread_ends_an_iteration() -> None:
             consumer.poll(0.1)
 
 
-def test_pull_consumer() -> None:
+def test_the_blocking_pull_consumer_pulls_seeks_and_commits() -> None:
     with running() as cluster:
         fill(cluster, 40)
         queue = MessageQueue("t", "broker-a", 1)
@@ -239,7 +239,7 @@ def test_pull_consumer() -> None:
             consumer.pull(queue)
 
 
-def test_admin() -> None:
+def test_the_blocking_admin_manages_topics_messages_and_offsets() -> None:
     with (
         running() as cluster,
         Admin(nameserver=cluster.nameserver, config=AdminConfig(session=PATIENT)) as admin,
@@ -267,7 +267,7 @@ def test_admin() -> None:
         info = admin.cluster()
         leader = info.brokers["broker-a"].addresses[0]
         assert admin.broker_runtime_info(leader)["replicaId"] == "broker-a-0"
-        cluster.group.elect(1)  # changes follow the leader
+        cluster.group.elect(1)  # writes must follow the new leader
         admin.delete_topic("made")
         with pytest.raises(TopicNotFoundError):
             admin.topic("made")
@@ -277,7 +277,7 @@ def test_admin() -> None:
         admin.topics()
 
 
-def test_use_before_start_and_after_close() -> None:
+def test_use_before_start_or_after_close_raises() -> None:
     with running() as cluster:
         sender = producer(cluster)
         with pytest.raises(ClientClosedError) as caught:
@@ -298,7 +298,7 @@ def test_use_before_start_and_after_close() -> None:
         consumer.close()
 
 
-def test_waiting_on_the_loops_own_thread_is_refused() -> None:
+def test_blocking_on_the_loop_thread_is_rejected() -> None:
     loop = BackgroundLoop("own")
     loop.start()
     try:
@@ -314,7 +314,7 @@ def test_waiting_on_the_loops_own_thread_is_refused() -> None:
         loop.run(asyncio.sleep(0))
 
 
-def test_the_face_is_lazy_and_complete() -> None:
+def test_the_public_api_is_complete_and_imported_lazily() -> None:
     for name in dledger.__all__:
         assert getattr(dledger, name) is not None
     assert set(dledger.__all__) <= set(dir(dledger))
@@ -327,8 +327,8 @@ def test_the_face_is_lazy_and_complete() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_an_operation_that_a_close_cuts_off_is_not_called_failed() -> None:
-    """The request may have left; an operation that never began had certainly no effect."""
+def test_an_operation_interrupted_by_close_has_an_unknown_outcome() -> None:
+    """Its request may have been sent. An operation that never started fails definitely."""
     loop, errors, has_begun = BackgroundLoop("closed meanwhile"), [], threading.Event()
     loop.start()
 

@@ -1,4 +1,4 @@
-"""Tasks of Taskiq, with its own receiver."""
+"""Tests for the Taskiq broker, using Taskiq's own receiver."""
 
 import asyncio
 import contextlib
@@ -24,7 +24,7 @@ def cluster():
 
 @asynccontextmanager
 async def working(broker, **settings):
-    """A worker at work; at the end it is told to stop, as by SIGTERM."""
+    """Run a worker, and stop it on exit as SIGTERM would."""
     await broker.startup()
     receiving = asyncio.create_task(run_receiver_task(broker, **settings))
     try:
@@ -36,7 +36,7 @@ async def working(broker, **settings):
         await broker.shutdown()
 
 
-def test_tasks_run_later_and_again(cluster):
+def test_tasks_can_be_delayed_and_retried(cluster):
     async def main():
         broker = DLedgerBroker(cluster.nameserver, queue_name="tasks", prefetch=4)
         broker.add_middlewares(SmartRetryMiddleware(default_delay=0.3))
@@ -48,7 +48,7 @@ def test_tasks_run_later_and_again(cluster):
             if [other for other, _ in ran].count("again") == 1 and name == "again":
                 raise ValueError
 
-        for _ in range(2):  # a broker may be started anew
+        for _ in range(2):  # the Taskiq broker can be restarted
             ran.clear()
             async with working(broker):
                 began = loop.time()
@@ -63,7 +63,7 @@ def test_tasks_run_later_and_again(cluster):
     asyncio.run(main())
 
 
-def test_the_task_of_a_dead_worker_goes_to_another(cluster):
+def test_the_task_of_a_dead_worker_is_redelivered(cluster):
     async def main():
         place = {"nameserver": cluster.nameserver, "queue_name": "deaths", "lease_s": 2}
         first, second = DLedgerBroker(**place), DLedgerBroker(**place)
@@ -77,7 +77,7 @@ def test_the_task_of_a_dead_worker_goes_to_another(cluster):
         await run.kicker().with_broker(first).kiq()
         task = await anext(first.listen())
         for client in (first._consumer, first._producer):
-            await client._session.close()  # as the system does for a dead process
+            await client._session.close()  # as the OS does when a process dies
         async with working(second), asyncio.timeout(120):
             await ran.wait()
         assert task.data
@@ -85,8 +85,8 @@ def test_the_task_of_a_dead_worker_goes_to_another(cluster):
     asyncio.run(main())
 
 
-def test_what_nobody_can_acknowledge_comes_again(cluster, monkeypatch):
-    # What is logged of a failure is kept by pytest, and with it the task.
+def test_a_task_dropped_without_an_ack_is_redelivered(cluster, monkeypatch):
+    # pytest retains logged exceptions, which would keep the task object alive.
     monkeypatch.setattr(logging.root.manager, "disable", logging.CRITICAL)
 
     class Broken(TaskiqMiddleware):
@@ -110,7 +110,7 @@ def test_what_nobody_can_acknowledge_comes_again(cluster, monkeypatch):
         async with working(broker):
             await run.kiq(1)
             await until(lambda: broken.calls == 1)
-            await run.kiq(2)  # until then Taskiq keeps the first one
+            await run.kiq(2)  # makes Taskiq release the first task
             await until(lambda: set(ran) == {1, 2})
 
     asyncio.run(main())
@@ -149,7 +149,7 @@ async def test_unknown_and_unparsable_tasks_are_dead_lettered(cluster):
         assert await dead_letter_count() == 2
 
 
-def test_what_makes_no_sense_is_refused():
+def test_invalid_settings_are_rejected():
     for settings in ({"prefetch": 0}, {"prefetch": 33}, {"lease_s": 0.1}):
         with pytest.raises(ConfigError):
             DLedgerBroker("127.0.0.1:1", **settings)

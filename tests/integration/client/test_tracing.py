@@ -1,4 +1,4 @@
-"""Traces of our producers and consumers in a real trace topic."""
+"""Tests for the message traces that producers and consumers write to the trace topic."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ async def told(admin, message_id):
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-def test_a_message_from_producer_to_consumer(tmp_path, ordered):
+def test_a_message_is_traced_from_producer_to_consumer(tmp_path, ordered):
     async def handler(message):
         if message.body == b"3" and message.reconsume_times == 0 and not ordered:
             raise ValueError("not yet")
@@ -67,7 +67,7 @@ def test_a_message_from_producer_to_consumer(tmp_path, ordered):
 
 
 class Session:
-    """A cluster that takes nothing."""
+    """A fake session whose cluster is unreachable."""
 
     def __init__(self):
         self.asked = 0
@@ -83,7 +83,7 @@ class Session:
         raise ConnectFailedError("nobody is there")
 
 
-def test_traces_are_dropped_rather_than_kept_for_ever():
+def test_traces_are_dropped_on_overflow_and_on_close_without_a_cluster():
     async def run():
         session = Session()
         tracer = Tracer(session, "g")

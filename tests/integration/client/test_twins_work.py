@@ -1,4 +1,4 @@
-"""What the synchronous clients have from their twins does its work."""
+"""Tests for blocking client methods that wrap their async counterparts."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""`dledger.testing.LocalCluster`: faults, what they do to clients, and that nothing remains."""
+"""Tests for `dledger.testing.LocalCluster`: fault injection, client recovery and cleanup."""
 
 import asyncio
 import os
@@ -57,8 +57,8 @@ def bodies(cluster, topic="t"):
         return sorted(found)
 
 
-def test_clients_of_rocketmq_5_find_every_replica(cluster):
-    """Whichever replica they ask, what they send is there for all others."""
+def test_every_replica_accepts_grpc_sends(cluster):
+    """A message sent through any replica is visible to all consumers."""
     cluster.create_topic("grpc")
     assert len(cluster.grpc.split(";")) == 3
 
@@ -84,7 +84,7 @@ def test_clients_of_rocketmq_5_find_every_replica(cluster):
     assert bodies(cluster, "grpc") == sorted(cluster.grpc.encode().split(b";"))
 
 
-def test_a_killed_leader_is_replaced_and_comes_back_with_its_data(cluster):
+def test_a_killed_leader_is_replaced_and_restarts_with_its_data(cluster):
     cluster.create_topic("kill")
     send(cluster, b"1", "kill")
     killed = cluster.kill_leader()
@@ -118,7 +118,7 @@ def test_without_a_majority_nothing_is_acknowledged(cluster):
             producer.send(Message("split", b"x"))
 
 
-def test_a_paused_leader_answers_nothing_until_resumed(cluster):
+def test_a_paused_leader_is_replaced_and_can_be_resumed(cluster):
     cluster.create_topic("pause")
     old = cluster.leader()
     cluster.pause(old)
@@ -130,7 +130,7 @@ def test_a_paused_leader_answers_nothing_until_resumed(cluster):
     send(cluster, b"after", "pause")
 
 
-def test_an_orderly_stop_hands_over_and_a_paused_replica_can_be_killed(cluster):
+def test_stop_transfers_leadership_and_a_paused_replica_can_be_killed(cluster):
     old = cluster.leader()
     cluster.stop(old)
     assert cluster.leader() != old
@@ -141,7 +141,7 @@ def test_an_orderly_stop_hands_over_and_a_paused_replica_can_be_killed(cluster):
     assert cluster.state(paused) == "down"
 
 
-def test_unknown_names_are_refused(cluster):
+def test_unknown_names_and_invalid_sizes_are_rejected(cluster):
     for call in (
         lambda: cluster.kill("broker-z-9"),
         lambda: cluster.leader("broker-z"),
@@ -156,7 +156,7 @@ def test_unknown_names_are_refused(cluster):
         LocalCluster().kill_leader()
 
 
-def test_groups_of_different_size_and_one_more_while_running():
+def test_broker_groups_can_differ_in_size_and_be_added_at_runtime():
     with LocalCluster(groups=[1, 3]) as cluster:
         assert cluster.groups == ["broker-a", "broker-b"]
         assert len(cluster.replicas("broker-b")) == 3
@@ -168,7 +168,7 @@ def test_groups_of_different_size_and_one_more_while_running():
         assert names == ["broker-a", "broker-b", "broker-c"]
 
 
-def test_in_an_event_loop():
+def test_the_async_cluster_supports_failover():
     async def main():
         async with AsyncLocalCluster(replicas=3) as cluster:
             await cluster.create_topic("t")
@@ -220,12 +220,12 @@ def test_a_killed_test_process_leaves_nothing_behind(tmp_path):
     )
     host, _, port = process.stdout.readline().decode().strip().partition(":")
     [home] = tmp_path.iterdir()
-    assert remove_orphans(tmp_path) == []  # it is in use
+    assert remove_orphans(tmp_path) == []  # still in use
     process.send_signal(signal.SIGKILL)
     process.wait()
     process.stdout.close()
     with pytest.raises(ProcessLookupError):
-        os.killpg(process.pid, 0)  # nobody else was in its process group
+        os.killpg(process.pid, 0)  # its process group is empty
     with socket.socket() as probe:
         assert probe.connect_ex((host, int(port))) != 0
     TemporaryHome(tmp_path).remove()  # the next cluster cleans up
@@ -233,7 +233,7 @@ def test_a_killed_test_process_leaves_nothing_behind(tmp_path):
     assert not home.exists()
 
 
-def test_a_taken_port_is_given_to_nobody_else():
+def test_reserved_ports_are_unique():
     ports = Ports()
     try:
         taken = {ports.take() for _ in range(50)}
@@ -242,14 +242,14 @@ def test_a_taken_port_is_given_to_nobody_else():
         ports.release()
 
 
-def test_ready_in_about_a_second():
-    """The promise of the README, with room for a busy machine; typically 0.3-0.5 s."""
+def test_the_cluster_starts_quickly():
+    """The README promises about a second (typically 0.3-0.5 s); allow for a busy machine."""
     with running_time() as clock, LocalCluster():
         took = clock.seconds
     assert took < 5
 
 
-def test_servers_do_not_write_into_a_program_without_logging():
+def test_servers_print_nothing_if_logging_is_not_configured():
     program = """
 from dledger.testing import LocalCluster
 

@@ -1,4 +1,4 @@
-"""The embedded cluster's own life: forks, cancelled and failing starts, what a test leaves."""
+"""Tests for the embedded cluster's lifecycle: forks and cancelled or failed starts."""
 
 import asyncio
 import os
@@ -16,7 +16,7 @@ def ours():
     return [t.name for t in threading.enumerate() if t.name.startswith("dledger-test")]
 
 
-def test_a_child_that_ends_within_the_block_leaves_the_cluster_to_its_parent():
+def test_a_forked_child_does_not_shut_down_the_parents_cluster():
     told = run_alone(
         """
 with LocalCluster(replicas=3) as cluster:
@@ -46,7 +46,7 @@ with LocalCluster(replicas=3) as cluster:
     assert told == [["the cluster runs in the process that this one was forked from"]]
 
 
-async def test_a_cancelled_start_leaves_nothing(tmp_path):
+async def test_a_cancelled_start_cleans_up(tmp_path):
     for pause_s in (0.0, 0.05, 0.1, 0.2):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(pause_s):
@@ -57,7 +57,7 @@ async def test_a_cancelled_start_leaves_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("part", [NameserverHost, ReplicaHost])
-def test_a_failing_start_leaves_nothing_and_says_why(tmp_path, monkeypatch, part):
+def test_a_failed_start_cleans_up_and_raises_the_cause(tmp_path, monkeypatch, part):
     def fail(host):
         raise LocalProtocolError("the cause")
 

@@ -1,4 +1,4 @@
-"""The pytest fixtures, in a pytest of their own as a user's project runs them."""
+"""Tests for the pytest plugin's fixtures, run in a pytest subprocess like a user's project."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def test_one_cluster_for_the_session_and_a_topic_for_each_test(pytester):
     make(pytester, text).assert_outcomes(passed=2)
 
 
-def test_scope_and_size_are_settings(pytester):
+def test_cluster_scope_and_size_are_configurable(pytester):
     text = TESTS.replace("SHARED", "False").replace("REPLICAS", "1")
     settings = "dledger_cluster_scope = function\ndledger_replicas = 1"
     make(pytester, text.replace("kill_leader()", "pause(dledger_cluster.leader())"), settings)
@@ -45,7 +45,7 @@ def test_scope_and_size_are_settings(pytester):
     result.assert_outcomes(passed=2)
 
 
-def test_wrong_settings_are_named(pytester):
+def test_an_invalid_setting_is_named_in_the_error(pytester):
     for setting, text in (
         ("dledger_replicas = 4", "dledger_replicas must be 1, 3 or 5, not '4'"),
         ("dledger_groups = 0", "dledger_groups must be a number from 1, not '0'"),
@@ -53,7 +53,7 @@ def test_wrong_settings_are_named(pytester):
         ("dledger_cluster_scope = planet", "dledger_cluster_scope must be one of session, "),
     ):
         result = make(pytester, TESTS, setting)
-        assert result.ret == 4  # usage, before anything runs
+        assert result.ret == 4  # usage error, before any test runs
         [line] = [line for line in result.errlines if line.strip()]
         assert text in line
 
@@ -72,7 +72,7 @@ def test_it(dledger_cluster, dledger_topic):
 """
 
 
-def test_the_brokers_have_settings_too(pytester):
+def test_broker_settings_are_configurable(pytester):
     lines = "# no topics by accident\n  auto_create_topics = false\n  limits.queue_count_max = 16"
     sizes = "dledger_replicas = 1\ndledger_queues = 1"
     make(pytester, SETTINGS, f"{sizes}\ndledger_settings =\n  {lines}").assert_outcomes(passed=1)
@@ -99,7 +99,7 @@ def test_the_shop(dledger_cluster, dledger_topic):
 
 
 @pytest.mark.parametrize("options", ["prepend", "append", "importlib -n 2"])
-def test_a_project_may_have_packages_with_the_names_of_ours(pytester, options):
+def test_project_packages_may_shadow_the_server_package_names(pytester, options):
     owner = "OWNER = 'shop'"
     pytester.makepyfile(broker=owner, nameserver=owner)
     pytester.mkpydir("store").joinpath("shelf.py").write_text(owner)
@@ -143,5 +143,5 @@ def test_two(dledger_cluster, dledger_topic):
 """
 
 
-def test_what_a_group_is_to_get_again_does_not_come_in_the_next_test(pytester):
+def test_retry_topics_do_not_leak_into_the_next_test(pytester):
     make(pytester, RETRIES, "dledger_replicas = 1").assert_outcomes(passed=2)

@@ -1,4 +1,4 @@
-"""The quick ways of the producer's batching give what the plain ones give."""
+"""Property tests that the producer's batching fast paths match reference implementations."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ MESSAGES = ITEMS.map(lambda items: [item for item in items if not item.keys])
 
 
 def plain_take(waiting: list[Pending], count_max: int, bytes_max: int) -> list[Pending]:
-    """Returns what a batch takes, by its description."""
+    """Return the expected batch; the reference implementation of `take_batch`."""
     batch: list[Pending] = []
     for item in waiting:
         if batch and (item.alone or batch[0].alone):
@@ -57,7 +57,7 @@ def plain_take(waiting: list[Pending], count_max: int, bytes_max: int) -> list[P
 
 
 @given(ITEMS, st.integers(1, 50), st.integers(1, 3000))
-def test_a_batch_takes_what_its_description_says(items, count_max, bytes_max):
+def test_take_batch_matches_the_reference_implementation(items, count_max, bytes_max):
     waiting = deque(items)
     batch = take_batch(waiting, count_max=count_max, bytes_max=bytes_max)
     assert [id(item) for item in batch] == [
@@ -74,12 +74,12 @@ def test_a_batch_takes_what_its_description_says(items, count_max, bytes_max):
     ),
     st.data(),
 )
-def test_a_user_made_batch_holds_its_messages_and_their_keys(bodies, tags, odd, data):
+def test_an_explicit_batch_encodes_its_messages_and_unique_keys(bodies, tags, odd, data):
     messages = [Message("t", body, tags=tags) for body in bodies]
     place = data.draw(st.integers(0, len(bodies) - 1))
     messages[place] = msgspec.structs.replace(messages[place], **odd)
     encoder = MessageEncoder(ProducerConfig(), UniqueKeyGenerator())
-    for _ in range(2):  # tags are known the second time
+    for _ in range(2):  # the second pass uses cached tags
         item = encoder.encode_batch(messages, FUTURE)
         elements = list(iter_batch(item.body))
         assert len(set(item.keys)) == len(messages)
@@ -91,7 +91,7 @@ def test_a_user_made_batch_holds_its_messages_and_their_keys(bodies, tags, odd, 
 
 
 @given(MESSAGES)
-def test_keys_are_given_once_and_elements_are_those_of_the_codec(items):
+def test_keys_are_assigned_once_and_elements_match_the_codec(items):
     keys = UniqueKeyGenerator()
     before = [(item.key, item.properties, item.size_bytes) for item in items]
     give_keys(items, keys.take)
@@ -103,7 +103,7 @@ def test_keys_are_given_once_and_elements_are_those_of_the_codec(items):
             assert (item.key, item.properties) == (key, properties)
         else:
             assert item.properties == properties + b"UNIQ_KEY\x01%b\x02" % item.key.encode()
-        assert item.size_bytes == size  # known before the key is
+        assert item.size_bytes == size  # the size already allowed for the key
     assert len({item.key for item in items if item.key != "K" * 32}) == sum(
         not key for key, _, _ in before
     )
@@ -128,7 +128,7 @@ MESSAGES = st.builds(
     st.sampled_from([0, 100]),
     st.sampled_from([150, 4096, 1024 * 1024]),
 )
-def test_the_quick_way_of_encoding_is_the_plain_one(messages, compress_min, batch_bytes_max):
+def test_fast_path_encoding_matches_the_general_path(messages, compress_min, batch_bytes_max):
     config = ProducerConfig(compress_min_bytes=compress_min, batch_bytes_max=batch_bytes_max)
     encoder = MessageEncoder(config, UniqueKeyGenerator())
     for message in messages:

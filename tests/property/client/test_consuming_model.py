@@ -1,16 +1,22 @@
-"""Consumers in programs that do anything around them: nothing is skipped or counted too early.
+"""Model-based tests that push consumers never skip a message or commit one too early.
 
-Readers take messages in every way there is. A script says what becomes of each: it is processed, it
-fails, the loop is left, or who reads it dies. Some members say later, and in another order, what is
-processed. Meanwhile they pause, commit, come and go, the group is moved back, and batches arrive,
-of which the broker returns the whole to who wants the rest. The topic is there from the beginning,
-or its first batch creates it; or it holds what is older than the group, which begins at the end. At
-last the member ends in one of all ways, mostly with messages in its readers' hands, and another one
-reads on.
+Readers consume by iteration, polling, handlers and batch handlers. A script sets the outcome of
+each message: success, failure, leaving the loop, or the death of the reader. Some members
+acknowledge manually, late and out of order. Meanwhile members pause, commit, join and leave,
+offsets are reset, and batches arrive. The broker returns a whole batch even if a pull starts in its
+middle.
 
-These things hold: a commit never covers a message that is neither processed nor handed back to the
-broker; no commit lowers an offset; nobody gets what is older than the group, or a message twice
-without a reason; and in the end every message is processed.
+The topic is prefilled, is created by the first batch, or holds old messages that the consumer group
+must skip. Finally the member shuts down in one of several ways, usually with unacked messages, and
+a new member consumes the rest.
+
+Invariants:
+
+* A commit covers only messages that were processed or sent back to the broker.
+* No commit lowers an offset.
+* No message from before the initial offset is delivered.
+* No message is delivered twice without a cause.
+* Every message is eventually processed.
 """
 
 from __future__ import annotations
@@ -67,14 +73,15 @@ settings_of_members = st.fixed_dictionaries(
 
 @dataclass(frozen=True)
 class Story:
-    """What there is to be read, and when it comes.
+    """A scenario: the initial topic contents, the batches to send and the events.
 
     Attributes:
-        birth: `filled`: the topic holds messages for the group. `older`: it holds some, but the
-            group begins at the end. `later`: the first batch creates it.
-        batches: Sizes.
-        happenings: One before each batch; the rest behind the last.
-        config: Of members.
+        topic_state: The initial topic. `filled`: has messages to consume. `older`: has
+            messages, but the consumer group starts at the end. `later`: does not exist
+            until the first batch.
+        batches: Batch sizes.
+        actions: Events, one after each batch; any surplus follows the last batch.
+        config: Consumer settings.
     """
 
     birth: str
@@ -84,21 +91,21 @@ class Story:
 
     @property
     def count(self) -> int:
-        """How many messages there are before a member starts."""
+        """The number of messages stored before the first member starts."""
         return {"filled": MESSAGES, "older": 5, "later": 0}[self.birth]
 
     @property
     def body(self) -> bytes | None:
-        """The body of each of them; None: numbers."""
+        """The body of the initial messages, or None for sequence numbers."""
         return OLD if self.birth == "older" else None
 
     @property
     def expected(self) -> int:
-        """How many messages are for the group."""
+        """The number of messages that the consumer group must process."""
         return sum(self.batches) + (MESSAGES if self.birth == "filled" else 0)
 
     def steps(self) -> Iterator[tuple[str | None, list[Message]]]:
-        """Yields what happens, and the batch that is sent then."""
+        """Yield the event and the batch of each step."""
         number = self.expected - sum(self.batches)
         for event, size in zip_longest(self.happenings, self.batches, fillvalue=None):
             batch = [Message("t", b"%d" % (number + more)) for more in range(size or 0)]
@@ -106,27 +113,27 @@ class Story:
             yield event, batch
 
     def members(self) -> dict[str, Any]:
-        """Returns the settings of members."""
+        """Return the consumer settings."""
         start = ConsumeFrom.EARLIEST if self.birth == "filled" else ConsumeFrom.LATEST
         quick = {"commit_interval_s": 0.01, "drain_timeout_s": 0.2, "pull_count_max": 7}
         return {**self.config, **quick, "consume_from": start}
 
     def prepare(self, cluster: FakeCluster) -> None:
-        """Has a cluster behave as the story wants it."""
+        """Configure the fake cluster for this scenario."""
         cluster.group.gives_whole_batches = True
-        cluster.group.retry_max = -1  # scripts fail more often than others would have it
-        # Else only the member that was there knows when it came, and another may be asked first.
+        cluster.group.retry_max = -1  # scripts may exceed the default retry limit
+        # Otherwise only the first member knows the start time, and another may get a queue first.
         cluster.group.lets_groups_begin = "joins" in self.happenings
 
 
 stories = st.builds(Story, births, batches, events, settings_of_members)
-endings = st.tuples(st.sampled_from(WAYS), st.integers(0, 9))  # how, after how many messages
+endings = st.tuples(st.sampled_from(WAYS), st.integers(0, 9))  # shutdown mode, message count
 IDLE = ("idle", 0)
-PHASES = (Phase.explicit, Phase.generate)  # to shrink what hangs would take minutes
+PHASES = (Phase.explicit, Phase.generate)  # shrinking a hang would take minutes
 
 
 def each_ending(test: Callable[..., None]) -> Callable[..., None]:
-    """Adds an example of each ending, with readers of all kinds at work."""
+    """Add an explicit example for each shutdown mode, with all kinds of readers."""
     plan: list[tuple[str, list[str]]] = [("handler", []), ("loop", []), ("poll", [])]
     for way in WAYS[1:]:
         test = example(plan, Story("filled", [1], [], {}), (way, 5))(test)
@@ -137,34 +144,34 @@ def each_ending(test: Callable[..., None]) -> Callable[..., None]:
 
 
 class FailedError(Exception):
-    """What a program raises in the middle of a message."""
+    """A scripted failure while processing a message."""
 
 
 class DiedError(Exception):
-    """What ends a reader."""
+    """A scripted failure that terminates a reader."""
 
 
 def acknowledges(member: AsyncPushConsumer | PushConsumer) -> bool:
-    """Whether a member says itself what is processed."""
+    """Return whether `member` uses manual acknowledgement."""
     return isinstance(member._deliveries, AcknowledgedDeliveries)
 
 
 class Ledger:
-    """What was processed, and what the group's offsets claim."""
+    """A record of processed messages, checked against every commit."""
 
     def __init__(self, cluster: FakeCluster, expected: int, ending: tuple[str, int]) -> None:
         self._cluster = cluster
         self._expected = expected
         self.end = End(ending[0], min(ending[1], expected - 1))
         self.done: set[int] = set()
-        self.older = 0  # messages that came though they are older than the group
-        self.again = 0  # messages that came though they are processed
+        self.older = 0  # deliveries from before the initial offset
+        self.again = 0  # deliveries of already processed messages
         self.wrong: list[str] = []
         self._owed: list[tuple[ReceivedMessage, Callable[[ReceivedMessage], bool]]] = []
         cluster.group.watch_commit = self.check
 
     def check(self, key: tuple[str, str, int], offset: int) -> None:
-        """Compares a commit with what was processed."""
+        """Record a violation if the commit covers an unprocessed message."""
         _, topic, queue_id = key
         if topic != "t":
             return
@@ -175,7 +182,7 @@ class Ledger:
             self.wrong.append(f"queue {queue_id} committed up to {offset} without {sorted(early)}")
 
     def acknowledge(self) -> None:
-        """Says what is processed where that is not clear by itself; the last first."""
+        """Send the pending manual acks, newest first."""
         while self._owed:
             message, ack = self._owed.pop()
             if message.body != OLD:
@@ -188,7 +195,7 @@ class Ledger:
         outcomes: Iterator[str],
         member: AsyncPushConsumer | PushConsumer,
     ) -> str:
-        """Does with a message what the script says; returns whether its reader stays."""
+        """Apply the next scripted outcome to `message` and return that outcome."""
         is_later = acknowledges(member)
         outcome = next(outcomes, "done")
         if message.body == OLD:
@@ -216,7 +223,7 @@ class Ledger:
         outcomes: Iterator[str],
         member: AsyncPushConsumer | PushConsumer,
     ) -> None:
-        """As `process`; nobody but the program can tell that a polled message has failed."""
+        """Call `process` and nack on failure, which `poll` cannot detect by itself."""
         try:
             self.process(message, outcomes, member)
         except FailedError:
@@ -228,17 +235,17 @@ class Ledger:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the member can end: all is processed, or the last messages are in hand."""
+        """Whether all messages are processed or the shutdown point is reached."""
         return self.is_complete or self.end.is_reached
 
     def check_repeats(self, plan: list[tuple[str, list[str]]], happenings: list[str]) -> None:
-        """Looks whether messages came twice without a reason; before members leave."""
+        """Record a violation for duplicates without a cause. Call before the shutdown."""
         is_calm = {"done"}.issuperset(word for _, script in plan for word in script)
         if is_calm and {"commit", "pauses", "waits"}.issuperset(happenings) and self.again:
             self.wrong.append(f"{self.again} messages came again")
 
     def verdict(self, happenings: list[str]) -> list[str]:
-        """Returns what went wrong; who is moved back gets what lies there."""
+        """Return the violations. After a reset, old messages and lower offsets are allowed."""
         if "reset" in happenings:
             return self.wrong
         older = [f"{self.older} messages are older than the group"] if self.older else []
@@ -250,13 +257,13 @@ class Ledger:
 
 
 async def read(member: AsyncPushConsumer, way: str, script: list[str], ledger: Ledger) -> None:
-    """Reads in one way until the member is closed, or the script has the reader die of it."""
+    """Consume in the given way until the member stops or the script kills the reader."""
     outcomes = iter(script)
 
     async def handle(message: ReceivedMessage) -> None:
         await ledger.end.hold(len(ledger.done))
         if ledger.process(message, outcomes, member) == "leaves":
-            raise asyncio.CancelledError  # of its own making
+            raise asyncio.CancelledError  # raised by the handler, not by a cancellation
 
     async def handle_all(messages: list[ReceivedMessage]) -> None:
         for message in messages:
@@ -279,7 +286,7 @@ async def read(member: AsyncPushConsumer, way: str, script: list[str], ledger: L
 
 
 async def acknowledge(ledger: Ledger) -> None:
-    """Says now and then what is processed."""
+    """Send the pending manual acks periodically."""
     while True:
         ledger.acknowledge()
         await asyncio.sleep(0.005)
@@ -320,7 +327,9 @@ async def happen(
     ("cancelled", 0),
 )
 @each_ending
-def test_tasks(plan: list[tuple[str, list[str]]], story: Story, ending: tuple[str, int]) -> None:
+def test_async_consumers_keep_the_invariants(
+    plan: list[tuple[str, list[str]]], story: Story, ending: tuple[str, int]
+) -> None:
     async def main() -> None:
         async with (
             FakeCluster(replica_count=1, clock=SystemClock()) as cluster,
@@ -362,7 +371,7 @@ def test_tasks(plan: list[tuple[str, list[str]]], story: Story, ending: tuple[st
 
 
 def read_in_thread(member: PushConsumer, way: str, script: list[str], ledger: Ledger) -> None:
-    """As `read`."""
+    """Run the blocking equivalent of `read`."""
     outcomes = iter(script)
 
     def handle(message: ReceivedMessage) -> None:
@@ -394,7 +403,7 @@ def read_in_thread(member: PushConsumer, way: str, script: list[str], ledger: Le
 
 
 def acknowledge_in_thread(ledger: Ledger, over: threading.Event) -> None:
-    """As `acknowledge`."""
+    """Send the pending manual acks periodically until `over` is set."""
     while not over.wait(0.005):
         ledger.acknowledge()
 
@@ -402,7 +411,7 @@ def acknowledge_in_thread(ledger: Ledger, over: threading.Event) -> None:
 def happen_in_thread(
     event: str | None, cluster: FakeCluster, members: list[PushConsumer], config: dict[str, Any]
 ) -> None:
-    """As `happen`."""
+    """Apply a scenario event to blocking consumers."""
     match event:
         case "commit":
             members[0].commit()
@@ -424,7 +433,9 @@ def happen_in_thread(
 @example([("poll", ["dies"]), ("loop", [])], Story("filled", [3], [], {}), IDLE)
 @example([("loop", [])], Story("later", [9, 9], [], {}), IDLE)
 @each_ending
-def test_threads(plan: list[tuple[str, list[str]]], story: Story, ending: tuple[str, int]) -> None:
+def test_blocking_consumers_keep_the_invariants(
+    plan: list[tuple[str, list[str]]], story: Story, ending: tuple[str, int]
+) -> None:
     with (
         running(story.count, QUEUES, body=story.body, clock=SystemClock()) as cluster,
         Producer("pg", nameserver=cluster.nameserver, config=SENDING) as producer,

@@ -1,4 +1,4 @@
-"""The window against a model: what may be committed is never past something unprocessed."""
+"""Model-based tests that `ProcessQueue` never commits past an unprocessed message."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Window(RuleBasedStateMachine):
     )
     def pull(self, steps: list[int], gap: int, size: int) -> None:
         offsets, at = [], self.end - 1
-        for step in steps:  # steps above 1: messages that the tag filter left out
+        for step in steps:  # a step above 1 skips messages removed by the tag filter
             at += step
             offsets.append(at)
         next_offset = at + 1 + gap
@@ -72,7 +72,7 @@ TestWindow = Window.TestCase
 
 
 @given(st.integers(2, 30))
-def test_one_stuck_message_bounds_the_window(messages_max: int) -> None:
+def test_one_stuck_message_bounds_the_offset_span(messages_max: int) -> None:
     window = ProcessQueue(QUEUE, 0, messages_max=messages_max, bytes_max=10**9)
     window.add([Stored(0, 1)], 1)
     count = 1

@@ -1,4 +1,4 @@
-"""Every queue has exactly one owner, whoever computes it and in whatever order things came."""
+"""Property tests that allocation strategies give each queue one owner, in any input order."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ strategies = st.sampled_from([allocate_average, allocate_circle])
 
 
 @given(queues, members, strategies, st.randoms(use_true_random=False))
-def test_shares_partition_the_queues(
+def test_assignments_partition_the_queues_evenly(
     all_queues: set[MessageQueue], ids: set[str], allocate: Strategy, chance: random.Random
 ) -> None:
     shares: list[MessageQueue] = []
     sizes = []
     for me in ids:
-        # Each member has its own order of both lists; nobody agrees on anything beforehand.
+        # Each member sees both lists in a different order; members do not coordinate.
         mine, others = list(all_queues), list(ids)
         chance.shuffle(mine)
         chance.shuffle(others)
@@ -51,7 +51,7 @@ def test_shares_partition_the_queues(
 
 
 @given(queues, members)
-def test_the_ring_partitions_the_queues_and_moves_only_what_it_must(
+def test_consistent_hashing_moves_queues_only_to_a_new_member(
     all_queues: set[MessageQueue], ids: set[str]
 ) -> None:
     before = {
@@ -67,7 +67,7 @@ def test_the_ring_partitions_the_queues_and_moves_only_what_it_must(
 
 
 @given(queues, members)
-def test_rooms_are_shared_out_evenly_and_others_left_alone(
+def test_machine_room_evenly_assigns_only_the_selected_rooms(
     all_queues: set[MessageQueue], ids: set[str]
 ) -> None:
     shares = [allocate_machine_room([*all_queues], [*ids], me, rooms={"east"}) for me in ids]
@@ -77,7 +77,7 @@ def test_rooms_are_shared_out_evenly_and_others_left_alone(
 
 
 @given(queues, members, queues)
-def test_configured_queues_are_read_if_they_exist(
+def test_configured_queues_are_assigned_if_they_exist(
     all_queues: set[MessageQueue], ids: set[str], wanted: set[MessageQueue]
 ) -> None:
     for me in [*ids, "not a member"]:
@@ -93,14 +93,14 @@ def test_configured_members_still_share_the_retry_topic(ids: set[str], count: in
 
 
 @given(queues, members, strategies)
-def test_a_member_that_the_brokers_do_not_know_takes_nothing(
+def test_an_unknown_member_is_assigned_nothing(
     all_queues: set[MessageQueue], ids: set[str], allocate: Strategy
 ) -> None:
     assert allocate(list(all_queues), list(ids), "not a member") == []
 
 
 @given(queues, members, members)
-def test_average_shares_are_runs_and_agree_with_the_reference_formula(
+def test_average_assignments_are_ranges_matching_the_reference_formula(
     all_queues: set[MessageQueue], ids: set[str], _: set[str]
 ) -> None:
     ranked, order = sorted(all_queues), sorted(ids)
@@ -114,7 +114,7 @@ def test_average_shares_are_runs_and_agree_with_the_reference_formula(
 
 
 @given(queues, queues)
-def test_difference_leads_from_one_set_to_the_other(
+def test_difference_returns_the_added_and_revoked_queues(
     held: set[MessageQueue], wanted: set[MessageQueue]
 ) -> None:
     change = difference(held, wanted)

@@ -1,4 +1,4 @@
-"""Figures of a load."""
+"""Tests for benchmark statistics and load validation."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def test_a_percentile_is_the_nearest_rank(values, share, expected):
     assert percentile(values, share) == expected
 
 
-def test_rates_and_latencies():
+def test_rates_and_latency_percentiles_are_computed():
     figures = Figures.of(
         "send", messages=4, payload_bytes=8_000_000, seconds=2.0, latencies_s=[0.4, 0.1, 0.2, 0.3]
     )
@@ -31,12 +31,12 @@ def test_rates_and_latencies():
     assert figures.as_dict()["messages_per_s"] == 2
 
 
-def test_without_latencies_none_are_named():
+def test_percentiles_are_omitted_without_latencies():
     figures = Figures.of("read", messages=1, payload_bytes=1, seconds=0.0)
     assert figures.messages_per_s == 0.0
     assert "p50_ms" not in figures.as_dict()
 
 
-def test_a_load_of_nothing_is_refused():
+def test_a_load_of_zero_messages_is_rejected():
     with pytest.raises(ConfigError, match=r"bench\.messages"):
         Load(nameserver="n:1", messages=0)

@@ -1,4 +1,4 @@
-"""A load whose tasks fail says why, as one error."""
+"""Tests for error propagation from concurrent benchmark tasks."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from dledger.bench.load import together
 from dledger.errors import DLedgerError
 
 
-def test_the_first_failure_ends_the_others_and_is_raised_itself():
+def test_the_first_failure_cancels_the_other_tasks_and_is_raised_unwrapped():
     ended = []
 
     async def fail():

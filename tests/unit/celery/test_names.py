@@ -1,4 +1,4 @@
-"""Where queues and exchanges lie, what options mean, and how messages look."""
+"""Tests for the Celery transport's topic naming, bindings, options and payload encoding."""
 
 import datetime
 import time
@@ -15,7 +15,7 @@ UUID = "0b2f6a4e-5d0c-4f57-9d0a-3c8a1f0b7c11"
 ALL = ("celery", "a.b", "a%2Eb", "a|b", "a@b", "ä", "a b", "", "%RETRY%x", "x" * 300, "x" * 301)
 
 
-def test_no_two_names_become_one_and_all_are_allowed():
+def test_mapped_names_are_distinct_and_valid():
     names = [Names(), Names("shop"), Names("shop", "y"), Names(prefix="shop|")]
     places = [each.queue(name) for each in names for name in ALL]
     places += [each.exchange(name) for each in names for name in ALL]
@@ -26,11 +26,11 @@ def test_no_two_names_become_one_and_all_are_allowed():
         assert not place.startswith("%RETRY%")
 
 
-def test_the_database_that_redis_urls_name_means_nothing():
+def test_a_redis_style_database_number_is_ignored():
     assert {Names(host).queue("celery") for host in ("", "/", "0", "/0")} == {"celery"}
 
 
-def test_a_queue_gets_what_is_published_to_its_exchanges():
+def test_topic_exchange_bindings_match_wildcard_patterns():
     names = Names()
     published = names.sent_to("logs", "topic", "a.b.c")
     for pattern, wanted in {
@@ -60,14 +60,14 @@ def test_direct_exchanges_match_the_whole_key():
     assert binding.place == names.sent_to("media", "direct", "video.*")
 
 
-def test_the_usual_binding_of_a_queue_needs_no_topic_of_its_own():
+def test_the_default_binding_needs_no_extra_topic():
     names = Names()
     assert names.bound("celery", "celery", "direct", "celery") is None
     assert names.sent_to("celery", "direct", "celery") == names.own("celery").place
 
 
-def test_another_queue_of_an_exchange_gets_what_is_published_there_and_no_more():
-    """Celery binds every queue without an exchange to the default queue's, and sends by name."""
+def test_a_second_queue_on_an_exchange_skips_messages_sent_by_queue_name():
+    """Celery binds queues without an exchange to the default queue's exchange."""
     names = Names()
     own, copy = names.own("celery"), names.bound("copy", "celery", "direct", "celery")
     assert copy.place == own.place
@@ -96,11 +96,11 @@ def test_replies_share_one_topic():
         (f"{UUID}.orders", False),
     ],
 )
-def test_queues_of_one_process_are_known_by_their_names(queue, lonely):
+def test_per_process_queues_are_recognized_by_name(queue, lonely):
     assert is_lonely(queue) is lonely
 
 
-def test_the_broker_is_asked_for_what_all_bindings_want():
+def test_the_tag_filter_is_the_union_of_all_bindings():
     names = Names()
     one = names.bound("q", "e", "direct", "a")
     two = names.bound("q", "e", "direct", "b")
@@ -108,7 +108,7 @@ def test_the_broker_is_asked_for_what_all_bindings_want():
     assert expression_of([one, names.bound("q", "e", "topic", "a.*")]) == "*"
 
 
-def test_options_of_other_transports_do_no_harm():
+def test_options_of_other_transports_are_accepted():
     redis = {"visibility_timeout": 43200, "fanout_prefix": True, "global_keyprefix": "shop-"}
     options = read_options(redis)
     assert (options.lease_s, options.queue_name_prefix) == (60, "shop-")
@@ -121,12 +121,12 @@ def test_options_of_other_transports_do_no_harm():
     "given",
     [{"visibility_timeout": "long"}, {"visibility_timeout": 0.5}, {"delivery_limit": 0}],
 )
-def test_options_that_make_no_sense_are_refused_by_name(given):
+def test_an_invalid_option_is_rejected_by_name(given):
     with pytest.raises(ConfigError, match=next(iter(given))):
         read_options(given)
 
 
-def test_urls_and_tls():
+def test_hosts_and_tls_options_are_parsed():
     hosts = [("a", None), ("b", 1), ("a", 9876), (None, None), ("::1", 5)]
     assert nameservers(hosts) == ("a:9876", "b:1", "localhost:9876", "[::1]:5")
     assert read_tls(None) is None
@@ -146,7 +146,7 @@ def received(message, **more):
     return ReceivedMessage(topic=message.topic, body=message.body, **more)
 
 
-def test_a_message_comes_out_as_it_went_in():
+def test_a_payload_round_trips():
     given = payload(id="1 2", task="shop.pay", when=datetime.date(2026, 1, 1))
     message, deliver_at = to_message(given, Names().own("q").place)
     assert (message.topic, message.tags, list(message.keys), deliver_at) == (
@@ -162,7 +162,7 @@ def test_a_message_comes_out_as_it_went_in():
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"no json\n", b'{"properties": 1}\n', b"\xff\n"])
-def test_what_others_have_sent_is_told_apart(body):
+def test_a_body_in_a_foreign_format_is_rejected(body):
     with pytest.raises(ValueError, match=r".*"):
         to_payload(ReceivedMessage(topic="q", body=body))
 
@@ -173,7 +173,7 @@ def test_a_task_with_an_eta_waits_in_the_broker():
     for text in (eta.isoformat(), eta.replace(tzinfo=None).isoformat(), eta):
         message, deliver_at = to_message(payload(id="i", eta=text), Names().own("q").place)
         assert deliver_at == pytest.approx(due_s, abs=0.001)
-        assert "i" in message.properties.values()  # by which it can be recalled
+        assert "i" in message.properties.values()  # the task ID is the key for recall
     past = "2020-01-01T00:00:00Z"
     assert to_message(payload(id="i", eta=past), Names().own("q").place)[1] is None
     with pytest.raises(MessageRejectedError, match="soon"):

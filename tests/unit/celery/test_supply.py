@@ -1,4 +1,4 @@
-"""What a Celery worker gets and when, how much is read ahead of it, and what goes back."""
+"""Tests for the Celery prefetch buffer: delivery, ack batching, read-ahead and release."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 class Link:
-    """Calls on the loop; counts how often it is woken."""
+    """A fake cluster client that schedules calls on the loop and counts wakeups."""
 
     def __init__(self):
         self.woken = 0
@@ -29,7 +29,7 @@ class Link:
 
 
 class Receiver:
-    """What gave the messages: notes what became of each."""
+    """A fake consumer that records acked and released messages."""
 
     group = "g"
 
@@ -46,7 +46,7 @@ class Receiver:
 
 
 class Worker:
-    """Has room for some messages, and is handed them."""
+    """A fake Celery worker with a prefetch limit."""
 
     def __init__(self, prefetch):
         self.prefetch = prefetch
@@ -87,7 +87,7 @@ class Worker:
         return [held.message.queue_offset for held in self.has]
 
 
-def test_a_worker_never_has_more_than_it_may():
+def test_deliveries_respect_the_prefetch_limit():
     async def main():
         worker = Worker(prefetch=4)
         worker.arrive(range(10))
@@ -102,7 +102,7 @@ def test_a_worker_never_has_more_than_it_may():
     run_virtual(main())
 
 
-def test_a_worker_that_runs_its_tasks_itself_can_do_something_else_between():
+def test_a_worker_that_runs_tasks_inline_regains_control_between_batches():
     async def main():
         worker = Worker(prefetch=4)
         ran = []
@@ -123,13 +123,13 @@ def test_a_worker_that_runs_its_tasks_itself_can_do_something_else_between():
     run_virtual(main())
 
 
-def test_what_ends_together_is_told_together():
+def test_acks_in_quick_succession_are_batched():
     async def main():
         worker = Worker(prefetch=50)
         worker.arrive(range(50))
         worker.end(1)
         await asyncio.sleep(0.001)
-        assert worker.receiver.done == [0]  # who has done one task does not wait
+        assert worker.receiver.done == [0]  # the first ack is not delayed
         woken = worker.link.woken
         worker.end(40)
         assert worker.link.woken <= woken + 2
@@ -142,21 +142,21 @@ def test_what_ends_together_is_told_together():
     run_virtual(main())
 
 
-def test_what_is_read_ahead_goes_back_once_a_task_takes_long():
+def test_read_ahead_messages_are_released_when_a_task_is_slow():
     async def main():
         worker = Worker(prefetch=2)
         worker.arrive(range(6))
         worker.arrive([6], times=RETURNS_MAX)
         await asyncio.sleep(PATIENCE_S * 1.5)
-        assert worker.receiver.returned == [2, 3, 4, 5]  # in their order
+        assert worker.receiver.returned == [2, 3, 4, 5]  # in order
         worker.end(1)
-        assert worker.numbers() == [1, 6]  # each return counts as a delivery: this one waits
+        assert worker.numbers() == [1, 6]  # 6 was kept: each release counts as a delivery
         await worker.supply.close(1)
 
     run_virtual(main())
 
 
-def test_what_a_busy_worker_may_have_does_not_go_back():
+def test_messages_within_the_prefetch_limit_are_not_released():
     async def main():
         worker = Worker(prefetch=4)
         holds = [
@@ -166,17 +166,17 @@ def test_what_a_busy_worker_may_have_does_not_go_back():
             for n in range(4)
         ]
         worker.supply.put([Arrived(worker, {}, held) for held in holds])
-        await asyncio.sleep(PATIENCE_S * 3)  # kombu's thread runs a task itself
+        await asyncio.sleep(PATIENCE_S * 3)  # kombu's thread is busy running a task
         assert worker.receiver.returned == []
         await worker.supply.close(1)
 
     run_virtual(main())
 
 
-def test_only_for_quick_tasks_is_read_ahead():
+def test_read_ahead_applies_only_to_fast_tasks():
     pace = Pace()
     assert pace.look(10.0, 0) == 0
-    assert pace.look(10.1, 50) == 0  # an idle pool fills at once, whatever its tasks take
+    assert pace.look(10.1, 50) == 0  # an idle pool fills at once, even with slow tasks
     assert pace.look(20.0, 52) == 1
     assert pace.look(30.0, 62) == 0
     assert pace.look(30.5, 112) == 25
@@ -185,7 +185,7 @@ def test_only_for_quick_tasks_is_read_ahead():
     assert pace.look(31.2, 10_000) == 0
 
 
-def test_nothing_is_read_ahead_where_that_may_cost_a_delivery_too_many():
+def test_disabling_read_ahead_limits_fetching_to_the_prefetch_count():
     async def main():
         worker = Worker(prefetch=4)
         worker.supply.left()

@@ -1,4 +1,4 @@
-"""Acknowledgements go together while others are under way, and each gets its own answer."""
+"""Tests for batching pop acknowledgements while keeping a result per message."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 class Session:
-    """A leader that takes a millisecond. Refuses offsets in `stale`, and what `error` says."""
+    """A fake leader with 1 ms latency; rejects `stale` offsets and fails batches with `error`."""
 
     def __init__(self, *, stale=(), error=None):
         self.requests = []
@@ -38,7 +38,7 @@ class Session:
             raise BrokerResponseError(ResponseCode.NO_MESSAGE, "stale")
 
 
-def test_stale_since_an_earlier_attempt_is_not_definite():
+def test_a_stale_handle_error_is_not_definite_after_an_unknown_attempt():
     class Unsure:
         async def call_leader(self, *_):
             raise BrokerResponseError(ResponseCode.NO_MESSAGE, "stale", definite=False)
@@ -56,13 +56,13 @@ def handle(offset, *, start=0, queue=0):
 
 
 async def ack_all(acks, offsets):
-    """Returns what became of each."""
+    """Ack the offsets concurrently and return each result or exception."""
     return await asyncio.gather(
         *(acks.ack(handle(offset), "t") for offset in offsets), return_exceptions=True
     )
 
 
-def test_one_goes_alone_and_those_of_a_moment_together():
+def test_a_single_ack_is_sent_alone_and_concurrent_acks_are_batched():
     async def main():
         session = Session()
         acks = AckBatches(session, "g")
@@ -73,7 +73,7 @@ def test_one_goes_alone_and_those_of_a_moment_together():
     run_virtual(main())
 
 
-def test_what_comes_while_enough_is_under_way_goes_with_the_next():
+def test_acks_beyond_the_in_flight_limit_join_the_next_batch():
     async def main():
         session = Session()
         acks = AckBatches(session, "g")
@@ -99,12 +99,12 @@ def test_a_stale_handle_fails_alone():
     run_virtual(main())
 
 
-def test_several_in_one_call_have_an_answer_each():
+def test_ack_all_returns_a_result_per_handle():
     async def main():
         code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
         for error in (None, BrokerResponseError(code, "what?")):
             acks = AckBatches(Session(stale=[3], error=error), "g")
-            for _ in range(2):  # from the second time on it is known how to ask
+            for _ in range(2):  # the second pass knows whether batches are supported
                 results = await acks.ack_all([(handle(offset), "t") for offset in range(5)])
                 assert [type(result) for result in results] == [
                     ReceiptHandleError if offset == 3 else type(None) for offset in range(5)
@@ -113,7 +113,7 @@ def test_several_in_one_call_have_an_answer_each():
     run_virtual(main())
 
 
-def test_who_is_not_patient_does_not_wait_behind_those_who_are():
+def test_immediate_acks_do_not_queue_behind_acks_with_a_grace_period():
     class Patient(Session):
         async def call_leader(self, broker_name, code, header=None, body=b""):
             if isinstance(header, dict):
@@ -135,7 +135,7 @@ def test_who_is_not_patient_does_not_wait_behind_those_who_are():
     run_virtual(main())
 
 
-def test_a_broker_without_batches_is_asked_for_one_once():
+def test_batch_acks_are_tried_only_once_on_a_broker_without_support():
     async def main():
         code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
         session = Session(error=BrokerResponseError(code, "what?"))
@@ -155,7 +155,7 @@ def test_a_broker_without_batches_is_asked_for_one_once():
     ],
     ids=repr,
 )
-def test_what_concerns_all_is_everybodys_error(error):
+def test_a_request_level_error_fails_every_ack_in_the_batch(error):
     async def main():
         session = Session(error=error)
         results = await ack_all(AckBatches(session, "g"), range(3))
@@ -165,7 +165,7 @@ def test_what_concerns_all_is_everybodys_error(error):
     run_virtual(main())
 
 
-def test_who_waits_no_more_changes_nothing_for_the_others():
+def test_cancelling_one_ack_does_not_affect_the_others():
     async def main():
         session = Session()
         acks = AckBatches(session, "g")

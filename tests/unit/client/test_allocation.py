@@ -1,4 +1,4 @@
-"""The allocation strategies answer what the official Java client answers.
+"""Tests that the allocation strategies match the official Java client.
 
 The vectors come from rocketmq-client 4.9.4: interop/apache/AllocationVectors.java.
 """
@@ -28,7 +28,7 @@ def queue_of(text):
 @pytest.mark.parametrize(
     "name", ["AVG", "AVG_BY_CIRCLE", "CONSISTENT_HASH", "CONSISTENT_HASH:3", "MACHINE_ROOM:east,x"]
 )
-def test_shares_are_those_of_the_official_client(name):
+def test_assignments_match_the_java_client(name):
     vectors = [json.loads(line) for line in VECTORS.read_text().splitlines()]
     chosen = [vector for vector in vectors if vector["strategy"] == name]
     assert len(chosen) >= 15
@@ -51,6 +51,6 @@ def test_shares_are_those_of_the_official_client(name):
         ("strategy_virtual_nodes", {"strategy_virtual_nodes": 0}),
     ],
 )
-def test_settings_that_make_no_sense_are_refused(field, settings):
+def test_invalid_strategy_settings_are_rejected(field, settings):
     with pytest.raises(ConfigError, match=field):
         PushConsumerConfig(**settings)

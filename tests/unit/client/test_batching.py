@@ -1,3 +1,5 @@
+"""Tests for the producer's message encoding and batch assembly."""
+
 from __future__ import annotations
 
 import asyncio
@@ -49,7 +51,7 @@ def encode(message: Message, **settings: int) -> Pending:
         loop.close()
 
 
-def test_elements_are_what_the_message_codec_writes() -> None:
+def test_batch_elements_match_the_message_codec() -> None:
     items = [
         Pending(pending().future, "K", b"body", b"a\x01b\x02", flag=7),
         Pending(pending().future, "L", b"", b""),
@@ -60,17 +62,17 @@ def test_elements_are_what_the_message_codec_writes() -> None:
     assert [bytes(element.body) for element in iter_batch(encode_elements(items))] == [b"body", b""]
 
 
-def test_a_batch_keeps_order_and_its_bounds() -> None:
+def test_a_batch_preserves_order_and_respects_its_limits() -> None:
     waiting = deque(pending(b"%d" % number) for number in range(10))
     batch = take_batch(waiting, count_max=4, bytes_max=10**6)
     assert [item.body for item in batch] == [b"0", b"1", b"2", b"3"]
     put_back(waiting, batch)
     assert [item.body for item in waiting] == [b"%d" % number for number in range(10)]
     assert len(take_batch(waiting, count_max=100, bytes_max=23 * 3)) == 3
-    assert len(take_batch(waiting, count_max=100, bytes_max=1)) == 1  # never none
+    assert len(take_batch(waiting, count_max=100, bytes_max=1)) == 1  # at least one message
 
 
-def test_what_wants_to_be_alone_is() -> None:
+def test_an_unbatchable_message_gets_its_own_batch() -> None:
     waiting = deque([pending(b"a"), pending(b"b", alone=True), pending(b"c")])
     sizes = []
     while waiting:
@@ -84,7 +86,7 @@ def user_batch(count: int) -> Pending:
     return item
 
 
-def test_user_made_batches_share_a_request_and_count_as_their_messages() -> None:
+def test_explicit_batches_share_a_request_and_count_by_message() -> None:
     waiting = deque([pending(), *(user_batch(3) for _ in range(4)), pending()])
     taken = []
     while waiting:
@@ -94,12 +96,12 @@ def test_user_made_batches_share_a_request_and_count_as_their_messages() -> None
     assert elements == encode_batch_element(b"x", b"") + b"b" * 20 + encode_batch_element(b"y", b"")
 
 
-def test_the_common_line_knows_its_messages_and_cuts_no_user_made_batch() -> None:
+def test_the_shared_buffer_counts_messages_and_keeps_explicit_batches_whole() -> None:
     topic = TopicLines("t")
     for _ in range(7):
         topic.place(user_batch(100), None, None)
     assert topic.waiting == 700
-    batch = topic.take_batch(count_max=175, bytes_max=10**6)  # the even share of four lanes
+    batch = topic.take_batch(count_max=175, bytes_max=10**6)  # 700 messages over 4 queues
     assert [item.count for item in batch] == [100, 100]
     assert topic.waiting == 500
     topic.return_batch(batch)
@@ -112,11 +114,13 @@ def test_the_common_line_knows_its_messages_and_cuts_no_user_made_batch() -> Non
     ("waiting", "idle", "expected"),
     [(1000, 4, 250), (10, 4, 32), (0, 4, 32), (100_000, 4, 2000), (7, 0, 32)],
 )
-def test_shares(waiting: int, idle: int, expected: int) -> None:
+def test_share_count_divides_messages_among_idle_queues_within_limits(
+    waiting: int, idle: int, expected: int
+) -> None:
     assert share_count(waiting, idle, count_min=32, count_max=2000) == expected
 
 
-def test_encoding_gives_each_message_a_key_of_its_own() -> None:
+def test_encoding_gives_each_message_a_unique_key() -> None:
     first = encode(Message("t", b"x", tags="A", keys=["k1", "k2"], properties={"p": "q"}))
     second = encode(Message("t", b"x", tags="A"))
     assert decode_properties(first.properties) == {
@@ -130,7 +134,7 @@ def test_encoding_gives_each_message_a_key_of_its_own() -> None:
     assert len(first.key) == 32
 
 
-def test_large_bodies_are_compressed_and_travel_alone() -> None:
+def test_large_bodies_are_compressed_and_not_batched() -> None:
     item = encode(Message("t", b"abc" * 3000))
     assert item.alone
     assert item.sys_flag & 1
@@ -140,7 +144,7 @@ def test_large_bodies_are_compressed_and_travel_alone() -> None:
     assert plain.sys_flag == 0
 
 
-def test_delayed_messages_travel_alone() -> None:
+def test_delayed_messages_are_not_batched() -> None:
     assert encode(Message("t", b"x", properties={"DELAY": "3"})).alone
 
 
@@ -157,13 +161,13 @@ def test_delayed_messages_travel_alone() -> None:
         pytest.param(Message("t", b"", properties={"a": "x" * 40_000}), id="properties-too-long"),
     ],
 )
-def test_bad_messages_are_refused(message: Message) -> None:
+def test_invalid_messages_are_rejected(message: Message) -> None:
     with pytest.raises(MessageRejectedError):
         encode(message)
 
 
-def test_a_tag_that_fits_only_without_the_key_is_refused_alone() -> None:
-    """It would make the batch that it shares with others fail as a whole."""
+def test_a_tag_that_leaves_no_space_for_the_unique_key_is_rejected() -> None:
+    """Otherwise the message would make its whole batch fail."""
     with pytest.raises(MessageRejectedError, match="32767"):
         encode(Message("t", b"", tags="x" * 32_740))
     assert encode_elements([encode(Message("t", b"", tags="x" * 32_700))])

@@ -1,4 +1,4 @@
-"""Where a group begins in a queue that could not be asked when its member started."""
+"""Tests for time-based initial offsets of queues that were unreachable at consumer start."""
 
 import asyncio
 from types import SimpleNamespace
@@ -13,7 +13,7 @@ QUEUE = MessageQueue("t", "broker-a", 0)
 
 
 class Offsets:
-    """A queue whose offsets are times, so that an answer says which time was looked for."""
+    """A fake offset lookup that returns the requested timestamp as the offset."""
 
     def __init__(self, leader_ms, end=9):
         self.leader_ms = leader_ms
@@ -29,18 +29,18 @@ class Offsets:
 @pytest.mark.parametrize(
     ("leader_ms", "end", "expected"),
     [
-        (50_000, 9, 43_000),  # by the leader's clock: ours is an hour ahead
-        (None, 9, 3_600_000 - 2_000),  # a broker that says no time: ours, less a skew
+        (50_000, 9, 43_000),  # uses the leader's clock; the client's is an hour ahead
+        (None, 9, 3_600_000 - 2_000),  # no broker time: client clock minus a skew margin
         (50_000, 0, 0),
     ],
 )
-def test_it_begins_at_the_end_of_the_moment_of_its_start(leader_ms, end, expected):
+def test_the_initial_offset_is_the_end_offset_at_start_time(leader_ms, end, expected):
     async def main():
         session = SimpleNamespace(wall_ms=lambda: 3_600_000)
         beginnings = Beginnings(session, "g", ConsumeFrom.LATEST, 0)
         beginnings.started()
         await asyncio.sleep(7)
-        beginnings.started()  # only the first time counts
+        beginnings.started()  # only the first call counts
         return await beginnings.first(Offsets(leader_ms, end), QUEUE)
 
     assert run_virtual(main()) == expected

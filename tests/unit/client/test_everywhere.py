@@ -1,4 +1,4 @@
-"""A change in several places is made wherever it can be, and the error says where it was not."""
+"""Tests for fan-out: a change is tried on every target, and the error names the failures."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def change(failures: dict[str, Exception]) -> dict[str, str]:
         assert sorted({*done, *failures}) == ["a", "b", "c"], "each was tried"
 
 
-def test_all_make_it() -> None:
+def test_success_returns_the_result_of_every_target() -> None:
     assert change({}) == {"a": "A", "b": "B", "c": "C"}
 
 
-def test_some_do_not() -> None:
+def test_partial_failure_raises_partly_done_error() -> None:
     refused = ConnectFailedError("nobody there")
     with pytest.raises(PartlyDoneError, match="done in b, c, but not in a: nobody there") as caught:
         change({"a": refused})
@@ -37,11 +37,11 @@ def test_some_do_not() -> None:
     assert (caught.value.done, caught.value.failures) == (("b", "c"), {"a": refused})
 
 
-def test_none_does() -> None:
+def test_total_failure_raises_one_of_the_original_errors() -> None:
     refused = {place: ConnectFailedError(place) for place in "abc"}
     with pytest.raises(ConnectFailedError, match="a"):
         change({**refused})
-    # One that may have made it outweighs those that certainly have not.
+    # An error with an unknown outcome takes precedence over definite errors.
     with pytest.raises(RequestTimeoutError):
         change({**refused, "b": RequestTimeoutError("no answer")})
 

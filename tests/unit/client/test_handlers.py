@@ -1,4 +1,4 @@
-"""What a consumer is given to be called: whatever would not run is refused, whatever hides it."""
+"""Tests for handler validation and rate-limited logging of handler failures."""
 
 import asyncio
 import functools
@@ -44,18 +44,18 @@ ASYNC = [coroutine, functools.partial(functools.partial(coroutine)), Waiting(), 
 
 
 @pytest.mark.parametrize("handler", [*NEVER, *ASYNC])
-def test_what_never_runs_is_refused(handler):
+def test_a_handler_whose_body_would_not_run_is_rejected(handler):
     with pytest.raises(LocalProtocolError, match="the handler"):
         check_handler(handler, "the handler", awaits=False)
 
 
 @pytest.mark.parametrize("handler", ASYNC)
-def test_who_awaits_takes_coroutines(handler):
+def test_coroutine_handlers_are_accepted_if_awaited(handler):
     check_handler(handler, "the handler", awaits=True)
 
 
 @pytest.mark.parametrize("handler", NEVER)
-def test_nobody_takes_generators(handler):
+def test_generators_and_non_callables_are_rejected_even_if_awaited(handler):
     with pytest.raises(LocalProtocolError):
         check_handler(handler, "the handler", awaits=True)
 
@@ -64,17 +64,17 @@ def test_nobody_takes_generators(handler):
     "handler", [plain, print, functools.partial(plain), Waiting().plain, [].append, str]
 )
 @pytest.mark.parametrize("awaits", [False, True])
-def test_what_runs_is_taken(handler, awaits):
+def test_plain_callables_are_accepted(handler, awaits):
     check_handler(handler, "the handler", awaits=awaits)
 
 
 @pytest.mark.parametrize("made", [coroutine, generator, asynchronous_generator])
-def test_a_result_shows_that_nothing_has_run(made):
+def test_an_unstarted_coroutine_or_generator_result_is_rejected(made):
     with pytest.raises(LocalProtocolError, match="did not run"):
         check_ran(made(None), "the handler")
 
 
-def test_a_result_may_be_anything_else():
+def test_any_other_result_is_accepted():
     begun = generator(None)
     next(begun)
     loop = asyncio.new_event_loop()
@@ -87,7 +87,7 @@ def message(offset):
     return ReceivedMessage(topic="t", body=b"", queue_offset=offset)
 
 
-def test_many_failures_are_counted_and_a_few_are_shown(caplog, monkeypatch):
+def test_failure_logging_is_rate_limited_and_counts_suppressed_failures(caplog, monkeypatch):
     now = 100.0
     monkeypatch.setattr(handler_validation.time, "monotonic", lambda: now)
     log = FailureLog("g")
@@ -103,7 +103,7 @@ def test_many_failures_are_counted_and_a_few_are_shown(caplog, monkeypatch):
     assert "not_logged_before=40" in caplog.messages[-1]
 
 
-def test_half_a_character_in_an_exception_can_be_written(caplog):
+def test_a_lone_surrogate_in_an_exception_can_be_logged(caplog):
     FailureLog("g").note(message(0), ValueError("half: \ud83d"))
     assert "half: \\ud83d" in caplog.text
     assert caplog.text.encode()

@@ -1,4 +1,4 @@
-"""Messages that a worker holds: prolonged while it lives, settled, known when they come again."""
+"""Tests for lease renewal, acknowledgement and deduplication of a worker's messages."""
 
 import asyncio
 
@@ -11,7 +11,7 @@ LEASE_S = 9.0
 
 
 class Receiver:
-    """Notes what it is told; errors to come are in `errors`."""
+    """A fake consumer that records calls and raises the errors queued in `errors`."""
 
     def __init__(self, group="g"):
         self.group = group
@@ -42,13 +42,13 @@ class Receiver:
 
 
 def message(delivery=1, offset=5):
-    """`delivery` stands for the receipt handle."""
+    """Return a message in which `delivery` stands in for the receipt handle."""
     return ReceivedMessage(
         topic="t", body=b"", broker_name="a", physical_offset=offset, queue_id=delivery
     )
 
 
-def test_a_message_is_prolonged_until_it_is_settled():
+def test_a_lease_is_renewed_until_the_message_is_acked():
     async def main():
         receiver, holds = Receiver(), Holds(LEASE_S)
         held = holds.add(receiver, message())
@@ -64,7 +64,7 @@ def test_a_message_is_prolonged_until_it_is_settled():
     run_virtual(main())
 
 
-def test_an_acknowledgement_is_repeated_until_a_broker_takes_it():
+def test_an_ack_is_retried_until_it_succeeds():
     async def main():
         receiver, holds = Receiver(), Holds(LEASE_S)
         receiver.errors = [RequestTimeoutError("no leader")] * 5
@@ -75,14 +75,14 @@ def test_an_acknowledgement_is_repeated_until_a_broker_takes_it():
     run_virtual(main())
 
 
-def test_what_is_processed_is_told_together_and_what_fails_alone():
+def test_acks_are_batched_and_a_failed_ack_is_retried_alone():
     async def main():
         receiver, holds = Receiver(), Holds(LEASE_S)
         held = [holds.add(receiver, message(n, offset=n)) for n in range(4)]
         receiver.errors = [
             None,
             RequestTimeoutError("no leader"),
-        ]  # the first is for what goes back
+        ]  # the first entry is for the released message
         holds.end(held[0], Ending.AGAIN)
         holds.end_processed(held)
         await holds.settle()
@@ -93,7 +93,7 @@ def test_what_is_processed_is_told_together_and_what_fails_alone():
     run_virtual(main())
 
 
-def test_a_task_whose_handle_was_lost_does_not_run_twice_here():
+def test_a_running_task_whose_handle_was_lost_is_not_run_again():
     async def main():
         receiver, holds = Receiver(), Holds(LEASE_S)
         running = holds.add(receiver, message())
@@ -107,7 +107,7 @@ def test_a_task_whose_handle_was_lost_does_not_run_twice_here():
     run_virtual(main())
 
 
-def test_a_task_that_was_done_when_its_handle_was_lost_is_acknowledged_when_it_comes_again():
+def test_a_finished_task_whose_handle_was_lost_is_acked_on_redelivery():
     async def main():
         receiver, holds = Receiver(), Holds(LEASE_S)
         receiver.errors = [ReceiptHandleError("too late")]
@@ -115,14 +115,14 @@ def test_a_task_that_was_done_when_its_handle_was_lost_is_acknowledged_when_it_c
         assert holds.add(receiver, message(delivery=2)) is None
         await holds.settle()
         assert receiver.told == [("ack", 2)]
-        # It is done now: another one at this place would be another one.
+        # After the ack, a message at the same offset counts as new.
         assert holds.add(receiver, message(delivery=3)) is not None
         await holds.close(1)
 
     run_virtual(main())
 
 
-def test_what_was_given_back_is_delivered_again():
+def test_a_released_message_is_delivered_again():
     async def main():
         receiver, holds = Receiver(), Holds(LEASE_S)
         holds.end(holds.add(receiver, message()), Ending.AGAIN)
@@ -133,7 +133,7 @@ def test_what_was_given_back_is_delivered_again():
     run_virtual(main())
 
 
-def test_one_message_is_held_for_each_group_that_got_it():
+def test_leases_are_tracked_per_consumer_group():
     async def main():
         one, other, holds = Receiver("one"), Receiver("other"), Holds(LEASE_S)
         held = [holds.add(receiver, message()) for receiver in (one, other)]

@@ -1,4 +1,4 @@
-"""Slow broker groups are left alone for a while; order topics keep their queues."""
+"""Tests for producer queue selection: isolation of slow broker groups, and order topics."""
 
 import pytest
 
@@ -21,13 +21,13 @@ def route(order="", groups=("broker-a", "broker-b")):
     return topic_route("t", data)
 
 
-def test_the_slower_the_longer():
+def test_isolation_time_grows_with_latency():
     waits = [isolation_s(took_s) for took_s in (0.0, 0.5, 0.55, 1.0, 2.0, 3.0, 20.0)]
     assert waits == [0, 0, 2, 5, 6, 10, 30]
     assert isolation_s(NO_ANSWER_S) == 10
 
 
-def test_a_slow_group_is_free_again_after_its_time_or_a_quick_answer():
+def test_isolation_ends_after_its_duration_or_a_fast_response():
     isolation = Isolation()
     assert isolation.is_free("a", 0.0)
     isolation.note("a", 0.6, now_s=10.0)
@@ -39,7 +39,7 @@ def test_a_slow_group_is_free_again_after_its_time_or_a_quick_answer():
     assert isolation.is_free("a", 21.0)
 
 
-def test_lanes_of_the_fittest_groups_and_of_any_if_none_is_fit():
+def test_selection_prefers_healthy_broker_groups_and_falls_back_to_any():
     lines = TopicLines("t")
     lines.use(route())
 
@@ -55,7 +55,7 @@ def test_lanes_of_the_fittest_groups_and_of_any_if_none_is_fit():
     assert names(lambda name: name == "broker-b", lambda name: True) == set()
 
 
-def test_lanes_come_in_their_turn_and_no_more_than_are_wanted():
+def test_idle_queues_are_selected_round_robin_up_to_the_limit():
     lines = TopicLines("t")
     lines.use(route())
     every = lines.free_lanes(99)
@@ -69,7 +69,7 @@ def test_lanes_come_in_their_turn_and_no_more_than_are_wanted():
     assert lines.free_lanes(1) == [every[1]]
 
 
-def test_what_a_choice_costs_does_not_depend_on_the_number_of_queues():
+def test_selection_cost_is_independent_of_the_queue_count():
     lines = TopicLines("t")
     count = 10_000
     lines.use(route(f"broker-a:{count};broker-b:{count}"))
@@ -99,7 +99,7 @@ def test_what_a_choice_costs_does_not_depend_on_the_number_of_queues():
     assert looked_at == 5
 
 
-def test_lanes_with_messages_of_their_own_are_ready_when_they_are_idle():
+def test_a_queue_buffer_with_pinned_messages_is_ready_only_when_idle():
     lines = TopicLines("t")
     lines.use(route())
     queue = lines.choose(None, None)
@@ -108,7 +108,7 @@ def test_lanes_with_messages_of_their_own_are_ready_when_they_are_idle():
     [lane] = lines.take_ready()
     assert lines.take_ready() == []
     lane.busy = True
-    lane.waiting.clear()  # as under way
+    lane.waiting.clear()  # as if in flight
     lines._pin(second, queue)
     assert lines.take_ready() == []
     lines.put_back(lane, [first])
@@ -117,7 +117,7 @@ def test_lanes_with_messages_of_their_own_are_ready_when_they_are_idle():
     assert list(lane.waiting) == [first, second]
 
 
-def test_an_order_topic_has_the_queues_configured_whichever_groups_are_up():
+def test_an_order_topic_keeps_its_queues_whichever_broker_groups_are_up():
     wanted = [("broker-b", 0), ("broker-a", 0), ("broker-a", 1)]
     for groups in (["broker-a", "broker-b"], ["broker-a"], ["broker-a", "broker-b", "broker-c"]):
         found = route("broker-b:1;broker-a:2", groups)
@@ -127,6 +127,6 @@ def test_an_order_topic_has_the_queues_configured_whichever_groups_are_up():
 
 
 @pytest.mark.parametrize("text", ["broker-a", "broker-a:x", ":3", "broker-a:-1", "a:1000000"])
-def test_a_torn_order_configuration_is_refused(text):
+def test_a_malformed_order_configuration_is_rejected(text):
     with pytest.raises(RemoteProtocolError, match="order configuration"):
         parse_order(text)

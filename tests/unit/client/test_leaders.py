@@ -1,3 +1,5 @@
+"""Tests for the client's leader tracking from routes, hints and failures."""
+
 from __future__ import annotations
 
 from dledger.client.cluster.routes import FAILED_FOR_MS, LeaderBook
@@ -11,7 +13,7 @@ def book() -> LeaderBook:
     return made
 
 
-def test_the_nameserver_is_believed_first() -> None:
+def test_the_initial_leader_comes_from_the_nameserver() -> None:
     assert book().leader == A
     assert book().addresses == [A, B, C]
 
@@ -24,20 +26,20 @@ def test_a_failure_drops_the_leader_but_not_its_address() -> None:
     assert made.reachable(10) == [B, C]
 
 
-def test_followers_of_the_dead_are_not_believed_when_they_name_it() -> None:
+def test_hints_that_name_a_failed_leader_are_ignored() -> None:
     made = book()
     made.failed(A, 0)
     made.hinted(B, A, 7, 10)
     assert made.leader is None
     made.hinted(C, A, 7, 20)
     assert made.leader is None
-    made.registered(A, [A, B, C], 30)  # nor the nameserver, which has not noticed
+    made.registered(A, [A, B, C], 30)  # a stale route is ignored too
     assert made.leader is None
     made.hinted(C, B, 8, 40)
     assert made.leader == B
 
 
-def test_a_restarted_leader_of_a_higher_term_is_believed_at_once() -> None:
+def test_a_hint_with_a_higher_term_restores_a_failed_leader() -> None:
     made = book()
     made.hinted(A, B, 5, 0)
     assert made.leader == B
@@ -53,16 +55,16 @@ def test_hints_of_older_terms_are_ignored() -> None:
     assert made.leader == B
 
 
-def test_a_replica_that_names_itself_while_it_refuses_is_not_ready() -> None:
+def test_a_rejecting_replica_that_names_itself_is_not_used_as_leader() -> None:
     made = book()
     made.hinted(A, A, 5, 0)
     assert made.leader is None
 
 
-def test_the_nameserver_is_believed_when_it_changes_its_mind() -> None:
+def test_only_a_changed_route_overrides_a_hint() -> None:
     made = book()
     made.hinted(A, B, 5, 0)
-    made.registered(A, [A, B, C], 10)  # the same as before: no news
+    made.registered(A, [A, B, C], 10)  # the route is unchanged
     assert made.leader == B
     made.registered(C, [A, B, C], 20)
     assert made.leader == C
@@ -75,7 +77,7 @@ def test_a_failure_is_forgotten_after_a_while() -> None:
     assert made.leader == A
 
 
-def test_a_success_settles_it() -> None:
+def test_a_successful_request_confirms_the_leader() -> None:
     made = book()
     made.failed(A, 0)
     made.succeeded(A)

@@ -1,4 +1,4 @@
-"""Files of broadcasting consumers: whoever takes one up misses nothing."""
+"""Tests that a restarted broadcast consumer skips nothing, whichever offset file it gets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ QUEUES = [MessageQueue("t", "broker-a", number) for number in range(2)]
 
 
 class Clock:
-    """All of a session that local offsets need."""
+    """A fake session that provides only the wall clock."""
 
     def __init__(self) -> None:
         self.now_ms = 1_000_000
@@ -27,7 +27,7 @@ class Clock:
 
 
 class Machine:
-    """Consumers of one group on one machine, which are started and end."""
+    """The consumers of one consumer group that share an offset directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -65,7 +65,7 @@ def committed(consumer: LocalOffsets) -> list[int | None]:
     return asyncio.run(ask())
 
 
-def test_two_that_start_again_in_the_other_order_skip_nothing(machine: Machine) -> None:
+def test_two_consumers_restarted_in_any_order_skip_nothing(machine: Machine) -> None:
     one, two = machine.start(), machine.start()
     machine.read(one, 10, 2)
     machine.read(two, 3, 9)
@@ -75,7 +75,9 @@ def test_two_that_start_again_in_the_other_order_skip_nothing(machine: Machine) 
     assert [committed(consumer) for consumer in again] == [[3, 2], [3, 2]]
 
 
-def test_one_that_starts_again_while_the_other_runs_goes_on_where_it_was(machine: Machine) -> None:
+def test_a_consumer_restarted_while_another_runs_resumes_from_its_own_file(
+    machine: Machine,
+) -> None:
     one, two = machine.start(), machine.start()
     machine.read(one, 10, 10)
     machine.read(two, 3, 3)
@@ -83,7 +85,7 @@ def test_one_that_starts_again_while_the_other_runs_goes_on_where_it_was(machine
     assert committed(machine.start()) == [10, 10]
 
 
-def test_a_file_from_long_ago_does_not_hold_back_the_one_in_use(machine: Machine) -> None:
+def test_a_stale_offset_file_does_not_rewind_the_active_one(machine: Machine) -> None:
     one, two = machine.start(), machine.start()
     machine.read(two, 3, 3)
     two.close()
@@ -95,12 +97,12 @@ def test_a_file_from_long_ago_does_not_hold_back_the_one_in_use(machine: Machine
     assert committed(machine.start()) == [20, 20]
 
 
-def test_a_life_without_anything_to_read_is_seen_too(machine: Machine) -> None:
+def test_an_idle_consumer_still_counts_as_running_concurrently(machine: Machine) -> None:
     one = machine.start()
     machine.read(one, 5, 5)
     machine.clock.now_ms += 60_000
     two = machine.start()
-    machine.read(one, 5, 5)  # nothing new, but it lives
+    machine.read(one, 5, 5)  # no progress, but still running
     machine.read(two, 1, 1)
     one.close()
     two.close()

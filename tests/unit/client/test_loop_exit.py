@@ -1,4 +1,4 @@
-"""An iterator reports `break` only if its loop really ended that way."""
+"""Tests that loop exit detection reports `break` only if the loop really ended that way."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ from dledger.client.consumer.loop_exit import LoopExit, loop_exit, loop_site
 
 
 class Watched:
-    """Endless; notes how its loop was left."""
+    """An endless iterable that records how each loop over it ended."""
 
     def __init__(self):
         self.ends = []
@@ -136,7 +136,7 @@ def left_from_a_long_body(numbers):
     for number in numbers:
         if number:
             break
-        exec("")  # what follows is more than one jump can span
+        exec("")  # the long body needs a jump with EXTENDED_ARG
         text = "a" + "b" * number + "c" * number + "d" * number + "e" * number + "f" * number
         text += "a" + "b" * number + "c" * number + "d" * number + "e" * number + "f" * number
         text += "a" + "b" * number + "c" * number + "d" * number + "e" * number + "f" * number
@@ -309,7 +309,7 @@ def test_an_exception_is_an_error(leave):
     assert numbers.ends == [LoopExit.ERROR] * 50
 
 
-def test_loops_of_tasks():
+def test_async_loops_report_break_error_and_cancellation():
     numbers = Watched()
 
     async def orderly():
@@ -324,7 +324,7 @@ def test_loops_of_tasks():
 
     async def cancelled(limit):
         async for _ in numbers:
-            limit.reschedule(0)  # not before: then nothing is in hand
+            limit.reschedule(0)  # time out only after an item was received
             await asyncio.sleep(60)
 
     async def main():

@@ -1,4 +1,4 @@
-"""One message of a queue in hand at a time, and only while its lock counts."""
+"""Tests for ordered delivery: one unacked message per queue, and only under a valid lock."""
 
 from dataclasses import dataclass
 
@@ -20,7 +20,7 @@ def line(held=lambda _queue: True):
     return OrderedLine(held), window, [Item(window, number) for number in range(4)]
 
 
-def test_one_after_the_other():
+def test_messages_are_delivered_one_at_a_time_in_order():
     ordered, window, items = line()
     assert ordered.offer(window, items[:2]) is items[0]
     assert ordered.offer(window, items[2:]) is None
@@ -33,7 +33,7 @@ def test_one_after_the_other():
     assert ordered.offer(window, [more]) is more
 
 
-def test_a_failure_holds_up_what_is_behind():
+def test_a_failed_message_blocks_later_messages():
     ordered, window, items = line()
     assert ordered.offer(window, items) is items[0]
     assert ordered.take(items[0])
@@ -44,7 +44,7 @@ def test_a_failure_holds_up_what_is_behind():
     assert ordered.finish(items[0]) is items[1]
 
 
-def test_nothing_is_handed_out_without_a_lock():
+def test_nothing_is_delivered_without_the_queue_lock():
     held = [True]
     ordered, window, items = line(lambda _queue: held[0])
     ordered.offer(window, items)
@@ -55,7 +55,7 @@ def test_nothing_is_handed_out_without_a_lock():
     assert not ordered.take(items[0])
 
 
-def test_a_forgotten_window_leaves_only_what_is_in_hand():
+def test_dropping_a_process_queue_keeps_only_the_unacked_message():
     ordered, window, items = line()
     ordered.offer(window, items)
     ordered.take(items[0])

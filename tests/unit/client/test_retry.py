@@ -1,3 +1,5 @@
+"""Tests for the client's error classification and retry backoff."""
+
 from __future__ import annotations
 
 import pytest
@@ -36,12 +38,14 @@ from dledger.errors import (
         pytest.param(MessageRejectedError("x"), Step.GIVE_UP, True, id="our-own-check"),
     ],
 )
-def test_what_follows_from_an_error(error: DLedgerError, step: Step, definite: bool) -> None:
+def test_an_error_determines_the_next_step_and_whether_it_is_definite(
+    error: DLedgerError, step: Step, definite: bool
+) -> None:
     verdict = judge(error)
     assert verdict.step is step
     assert verdict.definite is definite
 
 
-def test_pauses_double_up_to_a_limit() -> None:
+def test_backoff_doubles_up_to_a_limit() -> None:
     assert [backoff_s(n, 0.1, 1.0) for n in range(1, 7)] == [0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
     assert backoff_s(10_000, 0.1, 1.0) == 1.0

@@ -1,4 +1,4 @@
-"""What `send` returns can be used as a future, and a task can be made of it."""
+"""Tests that the result of `send` works as a future and as a coroutine for a task."""
 
 import asyncio
 
@@ -46,14 +46,14 @@ WAYS = [
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_every_way_to_wait_works(way):
+def test_the_send_future_works_with_every_asyncio_wait_function(way):
     async def main():
         return await way()
 
     assert asyncio.run(main()) == 5
 
 
-async def test_a_task_of_it_fails_and_is_cancelled_like_others():
+async def test_a_task_of_the_send_future_propagates_errors_and_cancellation():
     with pytest.raises(ValueError, match="no"):
         await asyncio.create_task(soon(ValueError("no")))
     assert await asyncio.gather(soon(1), asyncio.create_task(soon(2)), soon(3)) == [1, 2, 3]

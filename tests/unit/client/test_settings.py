@@ -1,3 +1,5 @@
+"""Tests for client settings, subscriptions, queue selection and routes."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -30,7 +32,9 @@ from dledger.remoting.bodies import BrokerData, QueueData, TopicRouteData
         (["a:1", "[::1]:2"], ("a:1", "[::1]:2")),
     ],
 )
-def test_nameservers(given: str | list[str], expected: tuple[str, ...]) -> None:
+def test_nameserver_addresses_are_parsed_and_deduplicated(
+    given: str | list[str], expected: tuple[str, ...]
+) -> None:
     assert nameserver_addresses(given) == expected
 
 
@@ -43,7 +47,7 @@ def test_nameservers_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("given", ["", "nohost", "host:", ":1", "host:0", "host:70000", "h:²", []])
-def test_bad_nameservers(given: str | list[str]) -> None:
+def test_invalid_nameserver_addresses_are_rejected(given: str | list[str]) -> None:
     with pytest.raises(ConfigError):
         nameserver_addresses(given)
 
@@ -61,7 +65,7 @@ def test_bad_settings_name_the_field() -> None:
         SessionConfig(leader_poll_s=-1)
 
 
-def test_subscriptions() -> None:
+def test_tag_expressions_are_normalized_and_matched() -> None:
     some = subscribe("t", " TagA || TagB||TagA ", 7)
     assert some.expression == "TagA || TagB"
     assert some.codes == (2598919, 2598920)
@@ -94,18 +98,20 @@ QUEUES = [MessageQueue("t", name, number) for name in ("a", "b") for number in r
     ],
 )
 @pytest.mark.parametrize("kind", [AsyncPushConsumer, AsyncSimpleConsumer])
-def test_what_is_no_subscription_is_refused_in_words(kind: Any, given: object, text: str) -> None:
+def test_invalid_subscriptions_raise_a_descriptive_error(
+    kind: Any, given: object, text: str
+) -> None:
     with pytest.raises((ConfigError, InvalidParameterError), match=text):
         kind("g", subscriptions=given, nameserver="127.0.0.1:1")
 
 
 @pytest.mark.parametrize("fields", [{"keys": [42]}, {"keys": 42}, {"keys": [None]}, {"tags": 5}])
-def test_keys_and_tags_that_are_no_text_are_refused_in_words(fields: Any) -> None:
+def test_non_string_keys_and_tags_raise_a_descriptive_error(fields: Any) -> None:
     with pytest.raises(MessageRejectedError, match="is text, not"):
         message_properties(Message("t", b"", **fields))
 
 
-def test_shard_keys_are_text() -> None:
+def test_a_shard_key_must_be_a_string() -> None:
     with pytest.raises(InvalidParameterError, match="a shard key is text, not int"):
         queue_of_key([MessageQueue("t", "a", 0)], 42)  # type: ignore[arg-type]
 
@@ -116,7 +122,7 @@ def test_equal_keys_go_to_the_same_queue() -> None:
         assert queue_of_key(QUEUES, key) == queue_of_key(QUEUES, key)
 
 
-def test_explicit_queues() -> None:
+def test_an_explicit_queue_must_be_in_the_route() -> None:
     publish = PublishList("t", QUEUES)
     assert publish.explicit(QUEUES[4]) == QUEUES[4]
     assert publish.explicit(2) == QUEUES[2]
@@ -146,7 +152,7 @@ def route_data(permission: int = 6, addresses: dict[int, str] | None = None) -> 
     )
 
 
-def test_routes_list_what_may_be_written_and_read() -> None:
+def test_routes_list_writable_and_readable_queues() -> None:
     route = topic_route("t", route_data())
     assert route.publish_queues == (MessageQueue("t", "a", 0), MessageQueue("t", "a", 1))
     assert len(route.subscribe_queues) == 3
@@ -156,7 +162,7 @@ def test_routes_list_what_may_be_written_and_read() -> None:
     assert len(topic_route("t", route_data(), queues_max=1).subscribe_queues) == 1
 
 
-def test_the_cache_tells_what_changed() -> None:
+def test_the_route_cache_reports_whether_a_route_changed() -> None:
     cache = RouteCache()
     assert cache.update(topic_route("t", route_data()), 0)
     assert not cache.update(topic_route("t", route_data()), 0)
@@ -167,7 +173,7 @@ def test_the_cache_tells_what_changed() -> None:
     assert cache.topics == ["t"]
 
 
-def test_a_group_without_a_leader_keeps_its_queues() -> None:
-    """While a group elects, its route has no id 0; sends wait instead of failing."""
+def test_a_broker_group_without_a_leader_keeps_its_queues() -> None:
+    """During an election the route has no broker ID 0; sends wait instead of failing."""
     route = topic_route("t", route_data(addresses={1: "h:1", 2: "h:2"}))
     assert len(route.publish_queues) == 2

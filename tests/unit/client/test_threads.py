@@ -1,4 +1,4 @@
-"""What threads of a synchronous client wait at: nothing is lost when they are interrupted."""
+"""Tests for the blocking clients' synchronization primitives, including interrupted waits."""
 
 import threading
 import time
@@ -9,7 +9,7 @@ from dledger.client.sync.primitives import Busy, Gate, Line, Room
 from dledger.runtime.daemon_thread import DaemonThread
 
 
-def test_room_is_given_to_whoever_waits():
+def test_the_semaphore_limits_concurrency_and_wakes_all_waiters():
     room = Room(3)
     inside = most = 0
     counting = threading.Lock()
@@ -36,12 +36,12 @@ def test_room_is_given_to_whoever_waits():
     assert [room.take_nowait() for _ in range(4)] == [True, True, True, False]
 
 
-def test_an_interrupted_wait_takes_no_room(monkeypatch):
+def test_an_interrupted_acquire_does_not_leak_a_permit(monkeypatch):
     room = Room(1)
     room.take()
 
     def interrupted(self, timeout_s=None):
-        room.give_back()  # in the same moment
+        room.give_back()  # released at the moment of the interrupt
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Gate, "wait", interrupted)
@@ -50,7 +50,7 @@ def test_an_interrupted_wait_takes_no_room(monkeypatch):
     assert room.take_nowait()
 
 
-def test_idle_is_waited_for():
+def test_wait_idle_returns_when_all_work_has_ended():
     busy = Busy()
     busy.wait_idle(0)
     first, second = busy.begin(), busy.begin()
@@ -64,7 +64,7 @@ def test_idle_is_waited_for():
     assert not waiter.is_alive()
 
 
-def test_a_thread_knows_itself():
+def test_a_daemon_thread_reports_whether_it_is_current_and_alive():
     seen = []
     thread = DaemonThread(lambda: seen.append((thread.is_here, thread.is_alive())), "mine")
     assert not thread.is_alive()
@@ -73,7 +73,7 @@ def test_a_thread_knows_itself():
     assert (seen, thread.is_here, thread.is_alive()) == ([(True, True)], False, False)
 
 
-def test_a_put_that_a_signal_interrupts_holds_up_nothing_that_its_handler_puts(monkeypatch):
+def test_an_interrupted_put_does_not_block_a_put_from_the_signal_handler(monkeypatch):
     line, taken = Line(), []
     taker = threading.Thread(target=lambda: taken.extend(iter(line.take, None)), daemon=True)
     taker.start()

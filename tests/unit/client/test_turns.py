@@ -1,4 +1,4 @@
-"""One call after the other, some turns of the loop apart."""
+"""Tests for the producer's response pacing, which spreads calls over loop iterations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import itertools
 from dledger.client.producer.sender import LOOP_TURNS, Turns
 
 
-def test_calls_come_in_order_and_apart() -> None:
+def test_calls_run_in_order_several_loop_iterations_apart() -> None:
     async def main() -> list[tuple[str, int]]:
         turns, turn = Turns(), 0
         called: list[tuple[str, int]] = []
@@ -19,7 +19,7 @@ def test_calls_come_in_order_and_apart() -> None:
 
         for name in "abc":
             turns.call(functools.partial(note, name))
-        assert called == [("a", 0)]  # nothing holds it up
+        assert called == [("a", 0)]  # the first call runs immediately
         while len(called) < 3:
             turn += 1
             await asyncio.sleep(0)

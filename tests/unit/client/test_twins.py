@@ -1,4 +1,4 @@
-"""Each synchronous client has what its asynchronous twin has, under the same names."""
+"""Tests that each blocking client has the same API as its async counterpart."""
 
 import inspect
 
@@ -16,7 +16,7 @@ KINDS = {
     "SimpleConsumer": {"group": "g", **SUBSCRIBED},
     "TransactionProducer": {"group": "g", "checker": print},
 }
-# For our own parts, or for who lives on a loop.
+# Internal names, and names that make sense only on an event loop.
 ASYNC_ONLY = {
     *("failures", "handlers_outside", "hooked", "inspector", "reader", "send_half"),
     *("flush", "session", "topology", "wait_room"),
@@ -36,14 +36,14 @@ def public(client):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_they_have_the_same_names(kind):
+def test_blocking_and_async_clients_have_the_same_public_names(kind):
     theirs, ours = public(make(f"Async{kind}")), public(make(kind))
     assert theirs - ours <= ASYNC_ONLY
     assert ours - theirs <= SYNC_ONLY
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_their_methods_take_the_same(kind):
+def test_blocking_and_async_methods_have_the_same_parameters(kind):
     theirs, ours = getattr(dledger, f"Async{kind}"), getattr(dledger, kind)
     for name in ["__init__", *public(theirs) & public(ours)]:
         if not callable(getattr(ours, name)):
@@ -60,7 +60,7 @@ def test_their_methods_take_the_same(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_they_say_what_they_are(kind):
+def test_repr_shows_the_class_and_group(kind):
     text = repr(make(kind))
     assert text.startswith(f"<{kind} ")
     assert "object at" not in text
@@ -68,6 +68,6 @@ def test_they_say_what_they_are(kind):
         assert " g" in text
 
 
-def test_too_late_is_what_it_was_before():
+def test_too_late_to_recall_error_keeps_its_base_classes():
     assert issubclass(TooLateToRecallError, BrokerResponseError)
     assert issubclass(TooLateToRecallError, NotFoundError)

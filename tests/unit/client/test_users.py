@@ -1,4 +1,4 @@
-"""Rights that a client adds: each broker group keeps what it has."""
+"""Tests that adding permissions preserves each broker group's existing rules."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ from dledger.remoting.bodies.access import decode_acls
 
 
 class Session:
-    """Two broker groups, one of which was added later and has no rules yet."""
+    """A fake session with two broker groups; the newer one has no rules yet."""
 
     def __init__(self):
         self.granted = {}
@@ -21,7 +21,7 @@ class Session:
         self.granted[group] = set(entry.actions)
 
 
-def test_rules_are_added_to_those_of_each_group(monkeypatch):
+def test_rules_are_merged_per_broker_group(monkeypatch):
     session = Session()
     users = Users(session)
     held = {"a-new": (), "b-old": (UserRule(resource="Topic:orders", actions=("Sub",)),)}

@@ -1,4 +1,4 @@
-"""Which links a partition cuts, and what a cut link does to messages."""
+"""Tests for the test cluster's simulated network partitions."""
 
 import random
 
@@ -15,7 +15,7 @@ def pairs(*names):
     return {frozenset(name) for name in names}
 
 
-def test_replicas_in_no_island_form_one_of_their_own():
+def test_unlisted_replicas_form_their_own_side_of_the_partition():
     assert links_between([["a"]], ["a", "b", "c"]) == pairs("ab", "ac")
     assert links_between([["a"], ["b"]], ["a", "b", "c"]) == pairs("ab", "ac", "bc")
     assert links_between([["a", "b"], ["c", "d", "e"]], EVERYBODY) == pairs(
@@ -35,7 +35,7 @@ def test_a_new_partition_replaces_the_old_one_and_heal_ends_it():
 
 
 @pytest.mark.parametrize("islands", [[["x"]], [["a"], ["a", "b"]]])
-def test_a_wrong_partition_is_refused_and_changes_nothing(islands):
+def test_an_invalid_partition_is_rejected_and_changes_nothing(islands):
     links = Links()
     links.cut([["a"]], EVERYBODY)
     with pytest.raises(InvalidParameterError):
@@ -43,7 +43,7 @@ def test_a_wrong_partition_is_refused_and_changes_nothing(islands):
     assert links.is_cut("a", "b")
 
 
-def test_a_cut_link_swallows_what_is_sent_and_what_arrives():
+def test_a_cut_link_drops_outgoing_and_incoming_messages():
     class Receiver:
         def __init__(self):
             self.got = []
@@ -61,9 +61,9 @@ def test_a_cut_link_swallows_what_is_sent_and_what_arrives():
     )
     transport = transport_with(links)(config, random.Random(1))
     transport._receiver = receiver = Receiver()
-    assert not transport.send("b", {"n": 1})  # not connected, and says so
+    assert not transport.send("b", {"n": 1})  # not connected, so the send fails
     transport.deliver("b", {"n": 2})
     links.cut([["a"]], ["a", "b"])
-    assert transport.send("b", {"n": 3})  # lost on its way, which nobody can know
+    assert transport.send("b", {"n": 3})  # silently dropped
     transport.deliver("b", {"n": 4})
     assert receiver.got == [("b", {"n": 2})]
