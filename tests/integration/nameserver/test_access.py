@@ -1,4 +1,4 @@
-"""Nameservers that ask who reads: two teams, brokers that tell who they are, and what is hidden."""
+"""Nameserver read authorization: tenant isolation, with users supplied by brokers."""
 
 import asyncio
 import contextlib
@@ -108,7 +108,7 @@ async def is_routed(made, topic):
 
 
 async def knows(made, name, topic, code=0):
-    """Waits until the nameserver has heard of what was changed."""
+    """Wait until the user's route request for `topic` returns `code`."""
     client = made.client(name)
     async with asyncio.timeout(60):
         while await made.route(client, topic) != code:
@@ -119,7 +119,7 @@ def names_in(answer):
     return sorted(json.loads(answer.body)["topicList"])
 
 
-async def test_a_team_sees_its_own_topics_and_what_clients_need(tmp_path):
+async def test_a_tenant_sees_its_own_topics_and_those_that_clients_need(tmp_path):
     async with cluster(tmp_path) as made:
         ann, ben, nobody = made.client("ann"), made.client("ben"), made.nobody()
         for client, own, others in ((ann, "orders", "bills"), (ben, "bills", "orders")):
@@ -140,8 +140,8 @@ async def test_a_team_sees_its_own_topics_and_what_clients_need(tmp_path):
         assert json.loads(orders.body)["table"] == {"bills": "broker-a:1"}
 
 
-async def test_no_request_tells_of_another_team_or_changes_anything(tmp_path):
-    """Every request, with their names, his, those of nothing, and none."""
+async def test_no_request_leaks_or_changes_another_tenants_data(tmp_path):
+    """Send every request with foreign, own, unknown and missing resource names."""
 
     async with cluster(tmp_path) as made:
         wrong = made.client("ben", "another secret")
@@ -167,7 +167,7 @@ async def test_no_request_tells_of_another_team_or_changes_anything(tmp_path):
                     assert [w for w in THEIRS if w in text and w != topic] == [], code
                     if client.__class__ is TestClient or client is wrong:
                         assert answer.code != 0, (code, sent)
-                if (code, topic) != (Code.DELETE_TOPIC_IN_NAMESRV, "bills"):  # it is his
+                if (code, topic) != (Code.DELETE_TOPIC_IN_NAMESRV, "bills"):  # ben owns this topic
                     assert await state(made) == before, (code, sent)
 
 
@@ -180,7 +180,7 @@ async def state(made):
     return [bytes(answer.body).replace(b'"bills":"broker-a:1"', b"") for answer in found]
 
 
-async def test_our_clients_work_and_a_stranger_is_told_why(tmp_path):
+async def test_our_clients_work_and_a_denial_names_the_resource(tmp_path):
     async with cluster(tmp_path) as made:
         ann = {"access_key": "ann", "secret_key": SECRETS["ann"]}
         async with AsyncProducer("p", nameserver=made.address, **ann) as producer:
@@ -197,8 +197,8 @@ async def test_our_clients_work_and_a_stranger_is_told_why(tmp_path):
                     break
 
 
-def test_who_is_let_in_while_he_waits_for_an_answer_gets_it(tmp_path, monkeypatch):
-    """A grant and the first request after it may come by different ways."""
+def test_a_pending_request_succeeds_when_its_grant_arrives(tmp_path, monkeypatch):
+    """A grant and the next request use different connections and may be reordered."""
     monkeypatch.setattr(handlers, "HEARD_S", 2.0)
     own = make_credentials("root")
     write_credentials(tmp_path / "credentials.toml", own)
@@ -222,7 +222,7 @@ def test_who_is_let_in_while_he_waits_for_an_answer_gets_it(tmp_path, monkeypatc
             if code is None:
                 fields = {"topic": "bills"}
                 code = asyncio.create_task(ben.call(Code.GET_ROUTEINFO_BY_TOPIC, fields))
-                await ben.call(Code.GET_BROKER_CLUSTER_INFO)  # both have arrived
+                await ben.call(Code.GET_BROKER_CLUSTER_INFO)  # both requests have arrived
         assert (await code).code == 0
         for client in (root, ben):
             await client.close()
@@ -231,7 +231,7 @@ def test_who_is_let_in_while_he_waits_for_an_answer_gets_it(tmp_path, monkeypatc
     asyncio.run(run())
 
 
-async def test_users_that_come_late_on_a_connection_given_up_bring_no_right_back(tmp_path):
+async def test_a_late_user_list_on_an_old_connection_restores_no_permission(tmp_path):
     own = make_credentials("root")
     write_credentials(tmp_path / "credentials.toml", own)
     sealed = seal(own.seal_key, "ben", SECRETS["ben"])
@@ -278,7 +278,7 @@ async def test_a_change_of_users_reaches_open_connections(tmp_path):
         await client.close()
 
 
-async def test_a_nameserver_that_starts_while_nobody_leads_hears_of_users_from_followers(tmp_path):
+async def test_a_nameserver_gets_users_from_followers_without_a_leader(tmp_path):
     async with cluster(tmp_path, count=3) as made:
         brokers = made.brokers.values()
         await until(lambda: len({b.store.digest() for b in brokers}) == 1, "all know the users")
@@ -299,7 +299,7 @@ async def test_a_nameserver_that_starts_while_nobody_leads_hears_of_users_from_f
         assert await made.route(nobody, "orders") == ResponseCode.NO_PERMISSION
 
 
-async def test_before_any_broker_has_registered_nobody_reads_what_was_kept(tmp_path):
+async def test_stored_keys_are_hidden_from_users_until_a_broker_registers(tmp_path):
     own = make_credentials("root")
     write_credentials(tmp_path / "credentials.toml", own)
     server = serve(tmp_path)
@@ -314,7 +314,7 @@ async def test_before_any_broker_has_registered_nobody_reads_what_was_kept(tmp_p
             assert (await nobody.call(code, fields)).code == ResponseCode.NO_PERMISSION
             assert (await ben.call(code, fields)).code == ResponseCode.SYSTEM_BUSY
             assert (await root.call(code, fields)).code == 0
-    for client in (ben, nobody):  # as ever: it may be known in a moment
+    for client in (ben, nobody):  # not denied: the topic may be registered shortly
         answer = await client.call(Code.GET_ROUTEINFO_BY_TOPIC, {"topic": "k"})
         assert answer.code == ResponseCode.TOPIC_NOT_EXIST
     for client in (root, ben, nobody):
@@ -322,7 +322,7 @@ async def test_before_any_broker_has_registered_nobody_reads_what_was_kept(tmp_p
     await server.stop()
 
 
-def test_a_report_refuses_no_reads_and_says_whom_it_would(tmp_path, caplog):
+def test_report_mode_allows_reads_and_logs_would_be_denials(tmp_path, caplog):
     caplog.set_level(logging.INFO, "dledger.audit")
 
     async def run():

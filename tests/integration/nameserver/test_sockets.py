@@ -1,4 +1,4 @@
-"""The nameserver over real sockets: what brokers, clients and admin tools send and get."""
+"""Nameserver over real sockets: requests from brokers, clients and admin tools."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_route_of_a_registered_group() -> None:
     asyncio.run(scenario())
 
 
-def test_higher_term_wins_and_the_loser_is_told() -> None:
+def test_higher_term_wins_and_the_stale_leader_gets_an_error() -> None:
     async def scenario() -> None:
         async with nameserver(2) as (_, [old, new]):
             await old.register(0, "h:10", 3, ("T",))
@@ -171,7 +171,7 @@ def test_lost_connection_removes_the_leader_at_once_and_keeps_the_topic() -> Non
     asyncio.run(scenario())
 
 
-def test_lost_connection_spares_a_broker_that_came_back_on_another() -> None:
+def test_a_lost_connection_keeps_a_broker_that_reconnected() -> None:
     async def scenario() -> None:
         async with nameserver(2) as (server, [first, second]):
             await first.register(0, "h:10", 3, ("T",))
@@ -188,7 +188,7 @@ def test_lost_connection_spares_a_broker_that_came_back_on_another() -> None:
 
 
 @pytest.mark.parametrize("topics", [(), ("T",)], ids=["before a topic", "the same"])
-async def test_a_registration_that_arrives_behind_a_later_one_changes_nothing(topics) -> None:
+async def test_an_out_of_order_registration_changes_nothing(topics) -> None:
     async with nameserver(2) as (server, [given_up, anew]):
         await anew.register(0, "h:10", 3, ("T",), dlLife=7, dlNumber=2)
         table = {topic: TopicConfig(name=topic) for topic in topics}
@@ -200,7 +200,7 @@ async def test_a_registration_that_arrives_behind_a_later_one_changes_nothing(to
         assert await anew.addresses("T") == {"0": "h:10"}
 
 
-async def test_a_replica_that_starts_again_counts_anew_and_outlives_its_goodbye() -> None:
+async def test_a_restarted_replica_survives_its_earlier_unregistration() -> None:
     async with nameserver(2) as (_, [before, now]):
         await before.register(0, "h:10", 3, ("T",), dlLife=7, dlNumber=100)
         assert (await now.register(0, "h:10", 4, ("T",), dlLife=5, dlNumber=1)).code == 0
@@ -228,7 +228,7 @@ def test_silent_broker_expires() -> None:
 
 
 def test_compressed_registration() -> None:
-    """The layout of RocketMQ's compressed form, of a sender below 5.0."""
+    """Use RocketMQ's compressed layout, as sent by brokers before 5.0."""
     version = b'{"counter":7,"stateVersion":0,"timestamp":1700000000000}'
     line = b"T 8 2 6 SINGLE_TAG {}"
     plain = b"".join(
@@ -310,7 +310,7 @@ def test_lists_and_cluster_info() -> None:
     asyncio.run(scenario())
 
 
-def test_rocketmqs_tools_find_the_addresses_of_the_cluster_in_routes_too() -> None:
+def test_rocketmq_tools_get_the_shared_address_in_cluster_info() -> None:
     async def scenario() -> None:
         async with nameserver() as (_, [peer]):
             await peer.register(0, "h:10", 1, ("A",), dlSharedAddress="s:9")
@@ -412,7 +412,7 @@ def test_key_values_survive_a_restart(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_broker_groups_are_remembered_after_they_have_gone(tmp_path: Path) -> None:
+def test_broker_groups_are_remembered_after_they_unregister(tmp_path: Path) -> None:
     async def remembered(peer: Peer) -> Any:
         answer = await peer.ask(
             RequestCode.GET_KVLIST_BY_NAMESPACE, {"namespace": BROKER_GROUPS_NAMESPACE}
@@ -428,7 +428,7 @@ def test_broker_groups_are_remembered_after_they_have_gone(tmp_path: Path) -> No
             assert await remembered(peer) == {"broker-a": "C"}
         async with nameserver(data_directory=home) as (_, [peer]):
             assert await remembered(peer) == {"broker-a": "C"}
-            (home / "key-values.new").mkdir()  # nothing can be written any more
+            (home / "key-values.new").mkdir()  # makes further writes fail
             assert (await peer.register(0, "h:20", 1, name="broker-b")).code == 0
             assert await remembered(peer) == {"broker-a": "C", "broker-b": "C"}
 
@@ -470,7 +470,7 @@ def command(*arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", "nameserver", *arguments]
 
 
-def test_process_starts_answers_and_stops_cleanly(tmp_path: Path) -> None:
+def test_process_starts_responds_and_stops_cleanly(tmp_path: Path) -> None:
     port = free_port()
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parents[3])}
     with subprocess.Popen(
@@ -512,7 +512,7 @@ def test_process_starts_answers_and_stops_cleanly(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "arguments", [["--listen", "x"], ["--listen", "h:99999"], ["--expiry-seconds", "0"]]
 )
-def test_process_refuses_bad_arguments(
+def test_process_rejects_bad_arguments(
     arguments: list[str], capfd: pytest.CaptureFixture[str]
 ) -> None:
     from nameserver.__main__ import main

@@ -1,4 +1,4 @@
-"""The CommitLog in real processes: SIGKILL, memory, and what opening reads."""
+"""CommitLog in real processes: SIGKILL, memory use, and I/O on opening."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_sigkill_at_any_moment_loses_nothing_durable(tmp_path: Path) -> None:
 
 
 class CountingFileSystem(OsFileSystem):
-    """Notes how many bytes are read or mapped."""
+    """File system that counts the bytes read and mapped."""
 
     def __init__(self) -> None:
         self.bytes_read = 0
@@ -121,7 +121,9 @@ def resident_file_bytes() -> int:
     raise AssertionError("no RssFile in /proc/self/status")
 
 
-def test_reading_a_long_log_does_not_hold_its_pages(long_log: tuple[Path, StoreConfig]) -> None:
+def test_reading_a_long_log_keeps_resident_memory_bounded(
+    long_log: tuple[Path, StoreConfig],
+) -> None:
     path, config = long_log
     log = CommitLog.open(path, config, sync_worker=ManualSyncWorker())
     before, most = resident_file_bytes(), 0

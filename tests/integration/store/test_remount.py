@@ -35,7 +35,7 @@ class Volume:
         run("umount", self.path)
 
     def cut_off(self) -> None:
-        """Drops everything that was not written back, as a detached volume does."""
+        """Drop all data not yet written back, as detaching a volume does."""
         assert os.major(self.path.stat().st_dev) == LOOP_MAJOR
         assert self.path.is_mount()
         descriptor = os.open(self.path, os.O_RDONLY)
@@ -76,7 +76,7 @@ def applied_index(path: Path) -> int:
         store.close(clean=False)
 
 
-def test_state_is_discarded_after_the_volume_was_cut_off_and_mounted_again(volume: Volume) -> None:
+def test_state_is_discarded_after_a_forced_detach_and_remount(volume: Volume) -> None:
     apply(volume.state, 1, clean=True)
     apply(volume.state, 2, clean=False)
     volume.cut_off()

@@ -1,4 +1,4 @@
-"""A process killed while it applies: what it reported is stored, and nothing by halves."""
+"""StateStore under SIGKILL: reported batches survive, and no batch is partly applied."""
 
 from __future__ import annotations
 

@@ -16,8 +16,11 @@ EXPIRY_MS = 100
 
 
 class RouteTableModel(RuleBasedStateMachine):
-    """One group of three replicas. Each term has one winner, as Raft grants; messages may be late,
-    doubled and out of order. When the highest term is silent, a lower one is that of a new life."""
+    """Model of one broker group with three replicas.
+
+    Each term has one leader, as Raft guarantees. Messages may be late, duplicated or reordered.
+    Once the highest term falls silent, a lower term means that the broker group was re-created.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -28,7 +31,7 @@ class RouteTableModel(RuleBasedStateMachine):
         self.seen: dict[str, int] = {}
         self.terms: dict[str, int] = {}
         self.term_shown = 0
-        self.heard_ms = 0  # of one that knows of the highest term
+        self.heard_ms = 0  # last registration with the highest term
 
     def register(self, broker_id: int, address: str, term: int, connection_id: int) -> bool:
         try:

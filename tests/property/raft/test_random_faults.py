@@ -1,8 +1,8 @@
-"""Random crashes, power cuts and partitions against real nodes on virtual time.
+"""Raft nodes under random crashes, power losses and partitions, on virtual time.
 
-Each seed decides everything. What was acknowledged must be in every replica's log at the end, in
-the order of acknowledgement (one client, one proposal at a time); and after the faults end the
-group must make progress within a bound.
+The seed determines the whole run. One client sends one proposal at a time. Every acked entry must
+end up in every replica's log, in ack order. After the faults end, the group must make progress
+within a time limit.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ KINDS = ["crash", "power", "isolate", "one-way", "heal", "leader", "all"]
 async def faults(
     group: RaftGroup, chance: random.Random, until: float, kinds: list[str] = KINDS
 ) -> None:
-    """Orders one fault after another; never more than a minority is down at a time."""
+    """Inject random faults in sequence; each crash takes down one replica or all of them."""
     while group.loop.time() < until:
         await asyncio.sleep(chance.uniform(0.05, 0.6))
         fault = chance.choice(kinds)
@@ -55,7 +55,7 @@ async def faults(
 
 
 def restart(group: RaftGroup, ids: list[str], *, lost: bool) -> None:
-    """After a power cut the state is rebuilt from the log."""
+    """Reset the state machines after a power loss, so they are rebuilt from the log."""
     if lost:
         for replica in ids:
             group.machines[replica].applied.clear()
@@ -119,14 +119,14 @@ def test_nothing_acknowledged_is_lost(seed: int) -> None:
 
 
 class TruncatesOnEveryAppend(Engine):
-    """Rule (b) removed: what an append repeats is cut and written again."""
+    """Faulty engine that truncates and rewrites the entries of a duplicate append."""
 
     def _entries_to_write(self, entries: Any) -> Any:
         return entries
 
 
 class ConfirmsBeforeDurable(Engine):
-    """Confirms what is only written, as an engine without fsync does."""
+    """Faulty engine that acks entries before they are synced."""
 
     def _send_ack(self) -> None:
         ack = self._ack
@@ -144,7 +144,7 @@ class ConfirmsBeforeDurable(Engine):
     ("broken", "found_by"), [(TruncatesOnEveryAppend, 8), (ConfirmsBeforeDurable, 26)]
 )
 def test_the_check_finds_a_planted_fault(broken: type[Engine], found_by: int) -> None:
-    """A check that cannot fail shows nothing. Changes of the engine move what a seed does."""
+    """Positive control. Engine changes can shift which seed finds the fault."""
     for seed in (found_by, *range(150)):
         try:
             run_virtual(scenario(seed, broken))

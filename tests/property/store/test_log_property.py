@@ -1,4 +1,4 @@
-"""The CommitLog against a model: any operations, any crashes, and still nothing durable is lost."""
+"""CommitLog against a model: no durable entry is lost under random operations and crashes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ STEPS = st.lists(
 LIVES = st.lists(
     st.tuples(
         STEPS,
-        st.one_of(st.none(), st.integers(1, 60)),  # crash at this call, if not earlier at the end
+        st.one_of(st.none(), st.integers(1, 60)),  # crash at this call, or else after the last step
         st.sampled_from(["power", "process", "close"]),
     ),
     min_size=1,
@@ -50,14 +50,14 @@ LIVES = st.lists(
 class Model:
     entries: list[Entry] = field(default_factory=list)
     durable: int = 0
-    written: int = 0  # after the death of a process that many must be found
+    written: int = 0  # number of entries that must survive a process crash
     dropping: list[Entry] = field(default_factory=list)
     term: int = 1
     votes: set[tuple[int, str | None]] = field(default_factory=lambda: {(0, None)})
 
 
 class Life:
-    """Runs steps on an open log and keeps the model in step with it."""
+    """Driver that runs steps on an open log and updates the model."""
 
     def __init__(self, fs: SimulatedFileSystem, config: StoreConfig, model: Model) -> None:
         self.model = model
@@ -71,7 +71,7 @@ class Life:
         self.model.durable = index
 
     def check(self) -> None:
-        """Compares what was found on opening with the model, and goes on from there."""
+        """Compare the recovered log with the model, then reset the model to match."""
         model, log = self.model, self.log
         found = read_all(log)
         assert len(found) == log.last_index == log.durable_index
@@ -210,15 +210,15 @@ def test_log_against_model(
             before = fs
             fs = fs.process_death()
             if before.on_call is None and not model.dropping:
-                # The death of a process loses nothing that was written, synced or not.
+                # A process crash loses no written entry, synced or not.
                 model.written = len(model.entries)
     Life(fs, config, model).log.close()
 
 
 @given(data=st.data())
 @settings(deadline=None, max_examples=60)
-def test_any_bytes_are_decoded_or_refused(data: st.DataObject) -> None:
-    """`decode_records` takes bytes from a peer: whatever they are, it raises or is right."""
+def test_any_bytes_are_decoded_or_rejected(data: st.DataObject) -> None:
+    """`decode_records` must decode a peer's bytes correctly or raise."""
     from dledger.errors import RemoteProtocolError
 
     bodies = data.draw(st.lists(st.binary(max_size=60), min_size=1, max_size=4))

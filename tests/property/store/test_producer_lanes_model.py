@@ -1,4 +1,4 @@
-"""The table of lanes against a list of all sends, however they are cut into transactions."""
+"""Producer state table against a list model, for any split of sends into transactions."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ sends = st.tuples(
     st.just("send"),
     st.tuples(st.integers(1, 4), st.integers(1, 2), st.integers(0, 1)),  # producer, topic, queue
     st.integers(1, 3),  # messages
-    st.integers(0, 2),  # numbers left out before
-    st.integers(-1500, 3000),  # the leader's clock goes on, or back
+    st.integers(0, 2),  # sequence numbers skipped
+    st.integers(-1500, 3000),  # step of the leader's clock, possibly backwards
 )
 deletions = st.tuples(st.just("delete topic"), st.integers(1, 2))
 limits = st.builds(
@@ -39,7 +39,7 @@ limits = st.builds(
 
 
 class Model:
-    """Lanes in the order of their last use, each with all its batches that may be remembered."""
+    """Producer states in LRU order, each with its retained batches."""
 
     def __init__(self) -> None:
         self.lanes: list[tuple[Lane, int, list[LaneBatch]]] = []
@@ -75,7 +75,7 @@ class Model:
     limit=limits,
     cuts=st.lists(st.tuples(st.integers(1, 7), st.booleans(), st.booleans()), min_size=1),
 )
-def test_lanes_are_what_the_log_says(
+def test_producer_state_matches_the_model(
     script: list[tuple[object, ...]], limit: LaneLimits, cuts: list[tuple[int, bool, bool]]
 ) -> None:
     lanes: Lanes = OrderedDict()
@@ -87,7 +87,7 @@ def test_lanes_are_what_the_log_says(
     while at < len(script):
         size, reopened, aborted = cuts[at % len(cuts)]
         steps = list(enumerate(script[at : at + size], at))
-        if aborted:  # a transaction that fails leaves no trace
+        if aborted:  # an aborted transaction has no effect
             changes = LaneChanges(lanes)
             aside = SendRecord(9, 0, 1, 0, 0, 1, 0)
             changes.record([aside], limits=limit, index=0, timestamp_ms=0)

@@ -1,4 +1,4 @@
-"""Rows as a write batch sees them, against a plain dict."""
+"""Feature table scans within a write batch, against a dict model."""
 
 import tempfile
 from pathlib import Path
@@ -16,7 +16,7 @@ scans = st.tuples(st.sampled_from([b"", b"a", b"ab", b"b"]), st.one_of(st.just(b
 
 @settings(max_examples=80, deadline=None)
 @given(stored=changes, changed=changes, asked=st.lists(scans, min_size=1, max_size=4))
-def test_a_scan_is_that_of_a_dict(stored, changed, asked):
+def test_a_scan_matches_a_dict_model(stored, changed, asked):
     with tempfile.TemporaryDirectory() as directory:
         store = StateStore.open(Path(directory), map_bytes=1 << 20, boot_id=lambda: "b")
         model = {}

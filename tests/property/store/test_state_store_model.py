@@ -23,7 +23,7 @@ words = st.sampled_from(["k", "kk", "K" * 80])
 
 
 class Model:
-    """What the store should hold."""
+    """Expected contents of the store."""
 
     def __init__(self) -> None:
         self.topics: dict[str, TopicConfig] = {}
@@ -40,7 +40,7 @@ Change = tuple[Callable[[WriteBatch], object], Callable[[Model], object]]
 
 
 class StateStoreModel(RuleBasedStateMachine):
-    """Gathers changes into a batch; commits or aborts it; compares after every step."""
+    """State machine that commits or aborts batches and checks the store after each step."""
 
     @initialize()
     def start(self) -> None:

@@ -1,3 +1,5 @@
+"""Nameserver key-value table: operations and limits."""
+
 from __future__ import annotations
 
 import pytest

@@ -1,4 +1,4 @@
-"""Whom a nameserver shows what: by the users of each broker group, also before it knows them."""
+"""Nameserver read access, based on the user list of each broker group."""
 
 import random
 
@@ -49,14 +49,14 @@ class TestTopics:
             ([("Topic:orders*", ["Pub"], ["192.168.0.0/16"])], []),
         ],
     )
-    def test_a_list_has_those_to_which_one_has_a_right(self, rules, seen):
+    def test_a_topic_list_contains_only_permitted_topics(self, rules, seen):
         reader = ask(readers(a={"ann": user(*rules)}))
         assert list(reader.topics("a", TOPICS)) == seen
         assert [topic for topic in TOPICS if reader.has_right(topic) and topic != "TBW102"] == [
             topic for topic in seen if topic != "TBW102"
         ]
 
-    def test_a_denied_one_is_left_out_unless_another_right_is_left(self):
+    def test_a_denied_topic_is_hidden_unless_another_permission_remains(self):
         denied = make_rule("Topic:orders", ["All"], allow=False)
         partly = make_rule("Topic:orders-x", ["Pub"], allow=False)
         known = KnownUser((("s", 0),), False, (make_rule("Topic:*", ["All"]), denied, partly))
@@ -66,7 +66,7 @@ class TestTopics:
             "orders-x",
         ]
 
-    def test_the_short_way_to_a_list_finds_what_each_topic_alone_would(self):
+    def test_the_list_fast_path_matches_per_topic_checks(self):
         chance = random.Random(7)
         names = sorted({"".join(chance.choices("ab%", k=chance.randint(1, 4))) for _ in range(60)})
         names += [f"%RETRY%{name}" for name in names]
@@ -88,7 +88,7 @@ class TestTopics:
                 rules
             )
 
-    def test_all_users_find_brokers_by_the_names_that_clients_ask_for(self):
+    def test_all_users_can_resolve_the_names_that_clients_need(self):
         reader = ask(readers(a={"ann": user()}))
         for topic in ("TBW102", "RMQ_SYS_TRACE_TOPIC", "a", "C", "C_REPLY_TOPIC"):
             assert reader.sees("a", "C", topic)
@@ -96,8 +96,8 @@ class TestTopics:
         assert not reader.sees("a", "C", "orders")
 
 
-class TestWho:
-    def test_a_wrong_secret_or_an_ended_one_is_nobodys(self):
+class TestAuthentication:
+    def test_a_wrong_or_expired_secret_does_not_authenticate(self):
         made = readers(a={"ann": user(("*", ["All"]), until_ms=1000)})
         assert ask(made, now_ms=999).is_user
         assert ask(made, now_ms=999).until_ms == 1000
@@ -105,20 +105,20 @@ class TestWho:
         assert not ask(made, secret="x").is_user
         assert not ask(made, name="ben").is_user
 
-    def test_a_group_that_no_longer_knows_him_shows_him_nothing(self):
+    def test_a_broker_group_is_hidden_from_a_user_it_deleted(self):
         rule = ("*", ["All"])
         reader = ask(readers(a={"ann": user(rule)}, b={}))
         assert reader.sees("a", "C", "orders")
         assert not reader.sees("b", "C", "orders")
-        assert not reader.may(SEE)  # what is the nameserver's own takes the right in all groups
+        assert not reader.may(SEE)  # nameserver data requires the permission in all groups
         assert ask(readers(a={"ann": user(rule)}, b={"ann": user(rule)})).may(SEE)
 
-    def test_a_group_whose_users_are_not_known_yet_is_shown_to_nobody(self):
+    def test_a_broker_group_is_hidden_until_its_users_are_known(self):
         reader = ask(readers(a=None))
         assert not reader.sees("a", "C", "TBW102")
         assert reader.topics("a", TOPICS) == ()
 
-    def test_groups_of_earlier_versions_and_without_users_are_shown_to_everybody(self):
+    def test_broker_groups_of_old_versions_or_without_users_are_public(self):
         made = Readers()
         assert made.registered("old", has_users=None, leads=True) is None
         assert made.registered("open", has_users=False, leads=True) is None
@@ -128,7 +128,7 @@ class TestWho:
         assert nobody.topics("open", TOPICS) == TOPICS
         assert not nobody.may(SEE)
 
-    def test_without_users_from_now_on_by_the_leaders_word(self):
+    def test_only_the_leader_can_turn_authentication_off(self):
         made = readers(a={"ann": user()})
         made.registered("a", has_users=False, leads=False)
         assert not ask(made, name="").is_user
@@ -136,8 +136,8 @@ class TestWho:
         assert ask(made, name="").is_user
 
 
-class TestTelling:
-    def test_the_first_replica_is_asked_and_then_the_leader_alone_is_believed(self):
+class TestUserSync:
+    def test_any_replica_seeds_the_users_and_only_the_leader_updates_them(self):
         made = Readers()
         assert made.registered("a", has_users=True, leads=False) is False
         made.put("a", {"ann": user()}, leads=False)
@@ -147,14 +147,14 @@ class TestTelling:
         made.put("a", {}, leads=True)
         assert not ask(made).is_user
 
-    def test_followers_speak_for_a_leader_of_an_earlier_version(self):
+    def test_followers_update_the_users_if_the_leader_is_an_old_version(self):
         made = readers(a={"ann": user()})
         made.registered("a", has_users=None, leads=True)
         assert made.registered("a", has_users=True, leads=False) is False
         made.put("a", {}, leads=False)
         assert not ask(made).is_user
 
-    def test_the_users_of_a_group_that_is_gone_are_forgotten(self):
+    def test_users_of_a_removed_broker_group_are_dropped(self):
         made = readers(a={"ann": user()}, b={})
         version = made.version
         made.keep_only(["b"])
@@ -162,6 +162,6 @@ class TestTelling:
         assert made.registered("a", has_users=True, leads=False) is False
 
 
-def test_every_request_has_a_declared_right():
+def test_every_request_declares_a_permission():
     processor = NameserverProcessor(RouteTable(), ManualClock())
     assert {*processor._handlers} == {*RIGHTS}

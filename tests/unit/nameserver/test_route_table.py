@@ -1,3 +1,5 @@
+"""Nameserver route table: registration, terms, expiry, topics and limits."""
+
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -119,7 +121,7 @@ def test_role_change_moves_the_address() -> None:
     assert addresses(table) == {0: "h:2", 1: "h:1"}
 
 
-def test_overtaken_follower_announcement_does_not_undo_an_election() -> None:
+def test_a_stale_follower_registration_does_not_undo_an_election() -> None:
     table = RouteTable()
     table.register(registration(0, "h:1", 4), 0)
     with pytest.raises(StaleRegistrationError):
@@ -137,11 +139,11 @@ def test_group_without_leader_keeps_its_topics_until_the_last_replica_goes() -> 
     table.connection_lost(2)
     assert table.topics() == []
     assert table.groups() == []
-    # A group set up afresh under the same name starts with low terms again.
+    # A broker group re-created under the same name starts with low terms again.
     assert table.register(registration(0, "h:9", 1), 0).is_new_leader
 
 
-def test_lost_connection_spares_who_registered_again_elsewhere() -> None:
+def test_a_lost_connection_keeps_a_replica_that_reconnected() -> None:
     table = RouteTable()
     table.register(registration(0, "h:1", 3, connection_id=1), 0)
     table.register(registration(0, "h:1", 3, connection_id=2), 0)
@@ -194,18 +196,18 @@ def test_topics_follow_term_and_version() -> None:
 
 
 def changes(since: int, version: int, *topics: str, removed: tuple[str, ...] = ()) -> Registration:
-    """What the leader h:1 of term 1 says when some topics have changed."""
+    """Return an incremental topic registration from leader h:1 in term 1."""
     whole = registration(0, "h:1", 1, topics=topics, version=version)
     return replace(whole, since=DataVersion(counter=since), removed=removed)
 
 
-def test_changes_are_put_to_what_is_known() -> None:
+def test_incremental_registrations_apply_to_the_known_version() -> None:
     table = RouteTable(RouteLimits(topics_max=3))
     with pytest.raises(ChangesDoNotFitError):
         table.register(changes(1, 2, "A"), 0)
     assert table.groups() == []
     table.register(registration(0, "h:1", 1, topics=("A", "B"), version=1), 0)
-    for _ in range(2):  # the answer may be lost
+    for _ in range(2):  # retried after a lost response
         table.register(changes(1, 2, "C", removed=("A", "never known")), 0)
         assert table.topics() == ["B", "C"]
     assert not table.register(changes(2, 2), 0).topics_changed
@@ -221,8 +223,8 @@ def test_changes_are_put_to_what_is_known() -> None:
     assert table.topics() == ["A"]
 
 
-def test_a_group_set_up_afresh_takes_over_from_one_that_is_silent() -> None:
-    """The hosts of the old one are gone without closing their connections."""
+def test_a_recreated_broker_group_replaces_a_silent_one() -> None:
+    """The old broker group's hosts disappeared without closing their connections."""
     table = RouteTable(RouteLimits(expiry_ms=120_000))
     table.register(registration(0, "old:1", 9, topics=("old",), connection_id=1), 0)
     table.register(registration(1, "old:2", 9, connection_id=2), 0)
@@ -237,7 +239,7 @@ def test_a_group_set_up_afresh_takes_over_from_one_that_is_silent() -> None:
     assert table.topics() == ["new"]
 
 
-def test_one_that_knows_of_the_higher_term_keeps_it() -> None:
+def test_a_live_follower_keeps_the_higher_term_in_force() -> None:
     table = RouteTable(RouteLimits(expiry_ms=120_000))
     table.register(registration(0, "h:1", 9, connection_id=1), 0)
     for now_ms in range(0, 200_000, 20_000):
@@ -269,7 +271,7 @@ def test_wiped_write_permission_survives_fail_over() -> None:
     assert table.route("A").topics["broker-a"].permission == 6
 
 
-def test_wiped_write_permission_survives_that_everybody_leaves() -> None:
+def test_wiped_write_permission_survives_unregistration() -> None:
     table = RouteTable()
     table.register(registration(0, "h:1", 1, topics=("A",)), 0)
     table.set_write_wiped("broker-a", True)
@@ -327,7 +329,7 @@ def test_address_is_valid(address: str, valid: bool) -> None:
     assert address_is_valid(address) is valid
 
 
-def test_a_shared_address_stands_for_the_leader_but_for_those_who_want_the_replicas_own() -> None:
+def test_a_shared_address_replaces_the_leaders_unless_opted_out() -> None:
     table = RouteTable()
     leader = registration(0, "h:1", 3, topics=("T",), connection_id=1)
     table.register(replace(leader, shared_address="s:9"), 0)
@@ -340,7 +342,7 @@ def test_a_shared_address_stands_for_the_leader_but_for_those_who_want_the_repli
     assert shown(own_addresses=False) == [(0, "s:9"), (1, "h:1"), (2, "h:2")]
     assert shown(own_addresses=True) == [(0, "h:1"), (2, "h:2")]
     assert addresses(table) == {0: "h:1", 2: "h:2"}
-    # Nobody leads: the next leader will be found there, and one that did not get it says so.
+    # Without a leader, the shared address stays until a new leader registers without it.
     table.connection_lost(1)
     assert shown(own_addresses=False) == [(0, "s:9"), (2, "h:2")]
     assert shown(own_addresses=True) == [(2, "h:2")]

@@ -1,4 +1,4 @@
-"""A leader waits until its followers have applied a change, and none holds it up for long."""
+"""Raft apply barrier: the leader waits a bounded time for followers to apply a change."""
 
 import asyncio
 
@@ -8,11 +8,11 @@ from tests.support.raft_group import RaftGroup
 from tests.support.virtual_loop import run_virtual
 
 LIMIT_S = RaftConfig().check_quorum_ms / 1000
-AT_ONCE_S = 0.01  # a round trip; less than followers put off applying
+AT_ONCE_S = 0.01  # one round trip; shorter than the followers' apply delay
 
 
 class Released(Engine):
-    """Does not know what the leader asks for."""
+    """Engine of an older release, which ignores the `awaited` field."""
 
     def _on_append(self, node, message):
         super()._on_append(node, {k: v for k, v in message.items() if k != "awaited"})
@@ -34,7 +34,7 @@ def in_group(size=3, **options):
 
 
 async def change(group, leader):
-    """Returns how long the barrier after a change takes."""
+    """Submit a change and return the duration of the following barrier."""
     await leader.submit(b"\x10change")
     began = group.loop.time()
     await leader.apply_barrier()
@@ -51,7 +51,7 @@ async def test_all_have_applied_after_one_round_trip(group, leader, followers):
     assert behind(group, leader) == []
     await leader.submit(b"\x10message")
     await asyncio.sleep(AT_ONCE_S)
-    assert behind(group, leader) == followers  # only a barrier hurries them
+    assert behind(group, leader) == followers  # only a barrier makes followers apply immediately
 
 
 @in_group(1)
@@ -60,7 +60,7 @@ async def test_a_single_replica_does_not_wait(group, leader, followers):
 
 
 @in_group()
-async def test_a_follower_beyond_the_majority_is_waited_for(group, leader, followers):
+async def test_the_barrier_waits_for_a_follower_outside_the_quorum(group, leader, followers):
     group.pause(followers[0])
     group.loop.call_later(0.2, group.resume, followers[0])
     assert await change(group, leader) < 0.2 + AT_ONCE_S
@@ -75,18 +75,18 @@ async def test_a_follower_with_a_slow_disk_delays_one_change(group, leader, foll
     assert await change(group, leader) < AT_ONCE_S
     assert behind(group, leader) == followers[:1]
     await asyncio.sleep(5.0)
-    assert await change(group, leader) >= LIMIT_S  # it had caught up, and counts again
+    assert await change(group, leader) >= LIMIT_S  # the follower caught up, so it is awaited again
 
 
 @in_group()
-async def test_a_silent_follower_is_given_up_after_an_election_timeout(group, leader, followers):
+async def test_a_silent_follower_is_skipped_after_an_election_timeout(group, leader, followers):
     group.pause(followers[0])
     assert await change(group, leader) < group.config.election_timeout_max_ms / 1000 + 0.1
     assert await change(group, leader) < AT_ONCE_S
 
 
 @in_group()
-async def test_a_dead_follower_delays_none(group, leader, followers):
+async def test_a_crashed_follower_causes_no_delay(group, leader, followers):
     group.crash(followers[0])
     assert await change(group, leader) < AT_ONCE_S
 
@@ -98,7 +98,7 @@ async def test_followers_of_a_released_version_delay_one_change(group, leader, f
 
 
 @in_group()
-async def test_a_pause_of_the_machine_is_not_held_against_followers(group, leader, followers):
+async def test_a_machine_pause_does_not_time_out_followers(group, leader, followers):
     await leader.submit(b"\x10change")
     group.pause(*group.ids)
     group.loop.call_later(5.0, group.resume, leader.replica_id, *followers)
@@ -107,7 +107,7 @@ async def test_a_pause_of_the_machine_is_not_held_against_followers(group, leade
 
 
 @in_group()
-async def test_the_end_of_the_leadership_ends_the_wait(group, leader, followers):
+async def test_losing_leadership_ends_the_wait(group, leader, followers):
     group.pause(followers[0])
     waiting = asyncio.ensure_future(change(group, leader))
     await asyncio.sleep(0.05)

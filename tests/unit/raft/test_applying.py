@@ -1,4 +1,4 @@
-"""How many committed entries a turn applies, and who goes first where replicas share a machine."""
+"""Raft apply batching, and the leader's priority over followers on the same machine."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ENTRY_S = 1e-5
 
 
 class Slow(OurReplica):
-    """A follower of "b" whose machine takes its time."""
+    """Follower of "b" whose state machine takes `ENTRY_S` per entry."""
 
     def apply(self, entries: Sequence[Any]) -> bool:
         self.clock.advance(len(entries) * ENTRY_S)
@@ -36,7 +36,7 @@ class Slow(OurReplica):
         return self.get("raftLastApplied")
 
     def hear(self, unapplied: int) -> None:
-        """A heartbeat of the leader, which has so much to apply itself."""
+        """Receive a heartbeat that reports the leader's apply backlog."""
         last = self.memory_log.last_index
         message = {
             "type": "append_entries",
@@ -58,7 +58,7 @@ def follower(count: int = 5000) -> Slow:
     return replica
 
 
-def test_a_turn_takes_as_many_as_fit_into_its_time() -> None:
+def test_apply_batch_size_adapts_to_the_time_budget() -> None:
     stride = ApplyBatchSizer(16_384)
     counts = []
     for _ in range(40):
@@ -66,21 +66,21 @@ def test_a_turn_takes_as_many_as_fit_into_its_time() -> None:
         stride.took(stride.count, stride.count * ENTRY_S)
     assert counts[0] == APPLY_COUNT_MIN
     assert APPLY_BATCH_S / 2 <= counts[-1] * ENTRY_S <= APPLY_BATCH_S
-    stride.took(stride.count, 100 * APPLY_BATCH_S)  # now each takes longer
+    stride.took(stride.count, 100 * APPLY_BATCH_S)  # entries become slower to apply
     assert stride.count == APPLY_COUNT_MIN
     for _ in range(20):
         stride.took(stride.count, 0.0)
     assert stride.count == 16_384
 
 
-def test_few_entries_do_not_make_it_longer() -> None:
+def test_a_partial_batch_does_not_raise_the_batch_size() -> None:
     stride = ApplyBatchSizer(16_384)
     stride.took(3, 0.0)
     assert stride.count == APPLY_COUNT_MIN
     assert ApplyBatchSizer(100).count == 100
 
 
-def test_a_leader_on_the_same_machine_goes_ahead() -> None:
+def test_a_follower_yields_to_a_leader_on_the_same_machine() -> None:
     replica = follower()
     replica.hear(APPLY_BACKLOG_HIGH)
     replica.tick()
@@ -89,17 +89,17 @@ def test_a_leader_on_the_same_machine_goes_ahead() -> None:
     for _ in range(5):
         replica.tick()
     assert replica.applied == first
-    replica.clock.advance(0.1)  # it does not stand still for ever
+    replica.clock.advance(0.1)  # the follower yields only for a limited time
     replica.tick()
     second = replica.applied
     assert first < second < 5000
-    replica.hear(0)  # the leader serves
+    replica.hear(0)  # the leader has cleared its backlog
     for _ in range(5):
         replica.tick()
     assert replica.applied == 5001
 
 
-def test_one_elsewhere_is_not_waited_for() -> None:
+def test_a_follower_does_not_yield_to_a_remote_leader() -> None:
     replica = follower()
     committed = replica.membership._stored.committed
     moved = [
@@ -114,14 +114,14 @@ def test_one_elsewhere_is_not_waited_for() -> None:
 
 
 @pytest.mark.parametrize("given", [{}, {"unapplied": 20_000}])
-def test_the_first_release_can_read_it(given: dict[str, int]) -> None:
+def test_the_unapplied_field_is_optional_on_the_wire(given: dict[str, int]) -> None:
     message = {"type": "append_entries", "term": 1, "commit_index": 1, "prevLogIdx": 1}
     message |= {"prevLogTerm": 1, "session": 0, "round": 1, **given}
     frame = b"".join(encode_message(message))
     assert decode_message(frame[6:], b"") == message | {"payload": b""}
 
 
-def test_commits_get_no_message_of_their_own_while_entries_follow() -> None:
+def test_commit_index_is_piggybacked_while_entries_follow() -> None:
     heartbeats = []
 
     class Counting(Engine):

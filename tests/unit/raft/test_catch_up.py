@@ -1,4 +1,4 @@
-"""Followers that need what the leader no longer holds, on virtual time."""
+"""Raft snapshot transfer to followers behind the leader's compacted log, on virtual time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 async def lagging(group: RaftGroup) -> str:
-    """Leaves one follower behind what the others still hold; returns it, cut off."""
+    """Isolate a follower, compact the other logs past it, and return its ID."""
     await group.start()
     await group.put(b"before")
     await group.converged()
@@ -39,7 +39,7 @@ async def lagging(group: RaftGroup) -> str:
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_a_follower_that_is_too_far_behind_gets_a_snapshot_and_then_the_log(size: int) -> None:
+def test_a_lagging_follower_gets_a_snapshot_and_then_the_log(size: int) -> None:
     async def main() -> None:
         group = RaftGroup(size, with_snapshots=True)
         victim = await lagging(group)
@@ -49,7 +49,7 @@ def test_a_follower_that_is_too_far_behind_gets_a_snapshot_and_then_the_log(size
         assert group.snapshots[victim].installed == 1
         assert group.logs[victim].first_index > 40
         assert len(group.machines[victim].applied) == 52
-        # It holds what the leader holds, so it can lead.
+        # The follower has caught up, so it can become leader.
         await (await group.serving_leader()).transfer_leadership(victim)
         await group.put(b"by the follower")
         await group.converged()
@@ -59,7 +59,7 @@ def test_a_follower_that_is_too_far_behind_gets_a_snapshot_and_then_the_log(size
     run_virtual(main())
 
 
-def test_a_log_that_gets_shorter_faster_than_answers_come_keeps_nobody_waiting() -> None:
+def test_compaction_faster_than_a_round_trip_does_not_stall_catch_up() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True, delay_s=0.02)
         victim = await lagging(group)
@@ -67,7 +67,7 @@ def test_a_log_that_gets_shorter_faster_than_answers_come_keeps_nobody_waiting()
         receive = leader._engine.receive
 
         def shortened(peer: str, message: dict[str, Any]) -> None:
-            # Whenever an answer comes, the front has moved on since the question.
+            # Compact the log between each request and its response.
             if peer == victim:
                 group.snapshots[leader.replica_id].take(keep=2)
             receive(peer, message)
@@ -86,7 +86,7 @@ def test_a_log_that_gets_shorter_faster_than_answers_come_keeps_nobody_waiting()
     run_virtual(main())
 
 
-def test_a_new_replica_with_nothing_gets_everything() -> None:
+def test_an_empty_replica_catches_up_from_a_snapshot() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)
         await group.start(["r0", "r1"])
@@ -102,7 +102,7 @@ def test_a_new_replica_with_nothing_gets_everything() -> None:
     run_virtual(main())
 
 
-def test_pieces_that_get_lost_are_sent_again_from_where_it_stopped() -> None:
+def test_an_interrupted_snapshot_transfer_resumes() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)
         victim = await lagging(group)
@@ -118,13 +118,13 @@ def test_pieces_that_get_lost_are_sent_again_from_where_it_stopped() -> None:
         group.network.heal()
         await group.converged()
         assert group.snapshots[victim].installed == 1
-        assert incoming.writer.position > 3_000_000  # nothing was begun anew
+        assert incoming.writer.position > 3_000_000  # the transfer did not restart
         await group.stop()
 
     run_virtual(main())
 
 
-def test_the_leader_may_die_while_it_sends() -> None:
+def test_catch_up_survives_a_leader_crash_during_the_transfer() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)
         victim = await lagging(group)
@@ -140,11 +140,11 @@ def test_the_leader_may_die_while_it_sends() -> None:
     run_virtual(main())
 
 
-def test_a_follower_that_restarts_before_its_log_has_reached_the_state_goes_on() -> None:
+def test_a_follower_restarts_with_its_state_ahead_of_its_log() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)
         victim = await lagging(group)
-        group.logs[victim].sync_delay_s = 1.0  # so that the log follows slowly
+        group.logs[victim].sync_delay_s = 1.0  # keep the log behind the snapshot
         group.network.heal()
         await group.wait(lambda: group.snapshots[victim].installed)
         assert group.logs[victim].last_index < group.machines[victim].applied_index
@@ -159,7 +159,7 @@ def test_a_follower_that_restarts_before_its_log_has_reached_the_state_goes_on()
     run_virtual(main())
 
 
-def test_nothing_of_a_snapshot_moves_the_commit_index_before_it_is_installed() -> None:
+def test_an_uninstalled_snapshot_does_not_move_the_commit_index() -> None:
     replica = OurReplica()
     replica.append("b", 1, (0, 0))
     replica.append("b", 1, (1, 0), [(2, 1, b"\x10own"), (3, 1, b"\x10tail")], commit=2)
@@ -187,15 +187,15 @@ def test_nothing_of_a_snapshot_moves_the_commit_index_before_it_is_installed() -
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_nothing_acknowledged_is_lost_with_snapshots_under_partitions(seed: int) -> None:
-    """P1 of the library: a partition plus compaction."""
+def test_no_acked_entry_is_lost_with_snapshots_under_partitions(seed: int) -> None:
+    """Cover pysyncobj's defect P1: a partition combined with compaction."""
     from tests.property.raft.test_random_faults import check, faults, produce
 
     async def compact(group: RaftGroup, chance: random.Random, until: float) -> None:
         while group.loop.time() < until:
             await asyncio.sleep(chance.uniform(0.1, 0.8))
             for replica in group.ids:
-                # A replica rebuilt from its log after a power cut begins at its first entry.
+                # After a power loss, a replica rebuilds its state from its first log entry.
                 if chance.random() < 0.7 and replica in group.nodes:
                     group.snapshots[replica].take(keep=chance.choice([0, 0, 3, 50]))
 
@@ -225,8 +225,8 @@ def test_nothing_acknowledged_is_lost_with_snapshots_under_partitions(seed: int)
 
 
 @pytest.mark.parametrize("waiting_bytes", [1, 0])
-def test_pieces_that_the_network_has_not_taken_yet_are_not_sent_again(waiting_bytes: int) -> None:
-    """Over a slow link the same ones would queue up, and the follower take nothing new for long."""
+def test_snapshot_chunks_still_in_the_send_buffer_are_not_resent(waiting_bytes: int) -> None:
+    """On a slow link, duplicate chunks would queue up and stall the transfer."""
 
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)
@@ -239,7 +239,7 @@ def test_pieces_that_the_network_has_not_taken_yet_are_not_sent_again(waiting_by
         def slow_link(peer_id: str, message: dict[str, Any]) -> bool:
             if peer_id == victim and message["type"] == "snapshot_piece" and message["records"][0]:
                 positions.append(message["position"])
-                return True  # on its way, for long
+                return True  # simulate a chunk that stays in flight
             return send(peer_id, message)
 
         transport.send = slow_link  # type: ignore[method-assign]
@@ -257,7 +257,7 @@ def test_pieces_that_the_network_has_not_taken_yet_are_not_sent_again(waiting_by
     run_virtual(main())
 
 
-def test_only_what_is_not_confirmed_is_in_flight() -> None:
+def test_in_flight_bytes_count_only_unacked_entries() -> None:
     progress = Progress()
     for last_index, size_bytes in ((5, 100), (9, 50), (12, 7)):
         progress.sent(last_index, size_bytes)
@@ -266,7 +266,7 @@ def test_only_what_is_not_confirmed_is_in_flight() -> None:
         assert progress.in_flight_bytes == left
 
 
-def test_a_snapshot_is_installed_once_however_often_the_leader_asks() -> None:
+def test_a_duplicate_snapshot_is_installed_once() -> None:
     replica = OurReplica()
     begun: list[Any] = []
     replica.install_snapshot = lambda _writer, _record, done: begun.append(done)  # type: ignore[method-assign]
@@ -283,7 +283,7 @@ def test_a_snapshot_is_installed_once_however_often_the_leader_asks() -> None:
 
 
 @pytest.mark.parametrize("delay_s", [0.001, 0.1], ids=["near", "answers after heartbeats"])
-def test_behind_a_shortened_log_each_entry_is_sent_once(delay_s: float) -> None:
+def test_each_entry_is_sent_once_after_compaction(delay_s: float) -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True, delay_s=delay_s)
         await group.start()
@@ -309,7 +309,7 @@ def test_behind_a_shortened_log_each_entry_is_sent_once(delay_s: float) -> None:
     run_virtual(main())
 
 
-def test_who_takes_no_snapshots_says_so_to_whoever_sends_one() -> None:
+def test_a_host_without_snapshot_support_rejects_snapshots() -> None:
     class Bare(SnapshotHost):
         _snapshots = None
 
@@ -317,8 +317,8 @@ def test_who_takes_no_snapshots_says_so_to_whoever_sends_one() -> None:
         Bare().receive_snapshot(95, 4, 1)
 
 
-def test_a_follower_whose_log_begins_later_than_the_leaders_needs_no_snapshot() -> None:
-    """It has installed one of an earlier leader, whose log was shorter at the front."""
+def test_a_follower_compacted_past_the_leader_needs_no_snapshot() -> None:
+    """The follower has a snapshot from an earlier leader that had compacted further."""
     replica = OurReplica()
     replica.memory_log.reset_to(entry(91, 1, b"\x10first").record, 0)
     replica.engine.installed(95)

@@ -1,4 +1,4 @@
-"""The configuration of a group and what one replica remembers of it: pure, over a log in memory."""
+"""Raft group configuration and a replica's persisted membership, on an in-memory log."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def log_with(*terms: int) -> MemoryLog:
     return log
 
 
-# --- the configuration itself -------------------------------------------------------------------
+# --- group configuration ------------------------------------------------------------------------
 
 
-def test_one_replica_at_a_time_and_neighbouring_majorities_share_a_voter() -> None:
+def test_majorities_of_consecutive_configurations_overlap() -> None:
     learning = THREE.with_learner("d", "h:1", "h:2")
     assert learning.voters == THREE.voters
     assert learning.learners == ("d",)
@@ -56,13 +56,13 @@ def test_one_replica_at_a_time_and_neighbouring_majorities_share_a_voter() -> No
     assert four.voters == ("a", "b", "c", "d")
     assert four.majority == 3
     assert four.without("b").majority == 2
-    # Majorities of neighbours: together more than the voters of both.
+    # The two majorities add up to more than all voters, so they share a voter.
     for before, after in ((learning, four), (four, four.without("b")), (THREE, THREE.without("a"))):
         voters = set(before.voters) | set(after.voters)
         assert before.majority + after.majority > len(voters)
 
 
-def test_an_incarnation_is_never_given_twice() -> None:
+def test_an_incarnation_is_never_reused() -> None:
     once = THREE.without("c").with_learner("c", "h:1", "h:2")
     again = once.without("c").with_learner("c", "h:1", "h:2")
     assert [found.member("c").incarnation for found in (THREE, once, again)] == [0, 1, 2]  # type: ignore[union-attr]
@@ -70,12 +70,12 @@ def test_an_incarnation_is_never_given_twice() -> None:
     assert not again.has("c", 1)
     assert again.was_removed("c", 0)
     assert again.was_removed("c", 1)
-    # One that this configuration has not heard of yet was not removed.
+    # An incarnation newer than the configuration does not count as removed.
     assert not once.was_removed("c", 2)
     assert not again.was_removed("e", 3)
 
 
-def test_numbers_are_unique_and_a_rebuilt_replica_gets_its_own_back() -> None:
+def test_replica_numbers_are_unique_and_survive_a_rebuild() -> None:
     assert THREE.without("b").with_learner("b", "h:1", "h:2").member("b").number == 1  # type: ignore[union-attr]
     assert THREE.with_learner("d", "h:1", "h:2").member("d").number == 3  # type: ignore[union-attr]
 
@@ -102,7 +102,7 @@ def test_numbers_are_unique_and_a_rebuilt_replica_gets_its_own_back() -> None:
         ),
     ],
 )
-def test_what_cannot_be_is_refused(change: object, text: str) -> None:
+def test_invalid_changes_are_rejected(change: object, text: str) -> None:
     with pytest.raises(ChangeRefusedError, match=text):
         change()  # type: ignore[operator]
 
@@ -119,19 +119,19 @@ def test_codecs() -> None:
         decode_entry(body[:-3], 7, 3)
 
 
-# --- what a replica remembers -------------------------------------------------------------------
+# --- persisted membership -----------------------------------------------------------------------
 
 
-def test_it_counts_once_stored_and_survives_with_its_entry() -> None:
+def test_a_change_applies_on_append_and_persists_with_its_entry() -> None:
     log = log_with(0, 1, 1)
     found = membership(log)
     changed = THREE.with_learner("d", "h:1", "h:2").placed(4, 1)
     found.append(changed)
     assert found.current == changed
     assert not found.is_settled
-    # Died before the entry was written.
+    # Crash before the entry is written.
     assert membership(log).current == THREE
-    # Died after.
+    # Crash after the entry is written.
     found = membership(log)
     found.append(changed)
     log.append(4, 1, encode_entry(changed))
@@ -143,7 +143,7 @@ def test_it_counts_once_stored_and_survives_with_its_entry() -> None:
     assert not found.settle(5)
 
 
-def test_a_truncated_one_gives_way_to_the_one_before() -> None:
+def test_truncation_restores_the_previous_configuration() -> None:
     log = log_with(0, 1, 1)
     found = membership(log)
     found.append(THREE.with_learner("d", "h:1", "h:2").placed(4, 1))
@@ -152,17 +152,17 @@ def test_a_truncated_one_gives_way_to_the_one_before() -> None:
     assert found.truncated(4)
     assert found.current == THREE
     assert not found.truncated(3)
-    # Also when the process died between the two, and another entry took the place.
+    # The same holds after a crash between the two writes, if another entry took the index.
     found.append(THREE.with_learner("d", "h:1", "h:2").placed(4, 1))
     log.append(4, 2, b"\x10x")
     assert membership(log).current == THREE
-    # And the front of the log has passed it since.
+    # It still holds after compaction has passed that index.
     log.append(5, 2, b"\x10x")
     log.drop_before(5)
     assert membership(log).current == THREE
 
 
-def test_a_committed_one_stays_when_its_entry_is_dropped_at_the_front() -> None:
+def test_a_committed_configuration_survives_compaction() -> None:
     log = log_with(0, 1, 1)
     found = membership(log)
     changed = THREE.with_learner("d", "h:1", "h:2").placed(4, 1)
@@ -173,7 +173,7 @@ def test_a_committed_one_stays_when_its_entry_is_dropped_at_the_front() -> None:
     assert membership(log).current == changed
 
 
-def test_one_that_came_with_a_snapshot_stays_ahead_of_the_log() -> None:
+def test_a_snapshot_configuration_overrides_older_log_entries() -> None:
     log = log_with(0, 1, 1)
     found = membership(log)
     found.append(THREE.with_learner("x", "h:1", "h:2").placed(3, 1))  # never to be committed
@@ -181,13 +181,13 @@ def test_one_that_came_with_a_snapshot_stays_ahead_of_the_log() -> None:
     found.install(later)
     assert found.current == later
     assert membership(log).current == later
-    # The log that follows holds earlier ones; they change nothing any more.
+    # Older configurations in the replicated log have no effect.
     found.append(THREE.with_learner("d", "h:1", "h:2").placed(60, 5))
     assert found.current == later
 
 
-def test_many_changes_at_once_take_no_more_room_than_one() -> None:
-    """To a replica that was away for long they come in one append."""
+def test_stored_size_does_not_grow_with_the_number_of_changes() -> None:
+    """A replica that was offline for a long time receives many changes in one append."""
     log = log_with(0, 1, 1)
     found = membership(log)
     found.append(THREE.with_learner("d", "h:1", "h:2").placed(4, 1))
@@ -201,12 +201,12 @@ def test_many_changes_at_once_take_no_more_room_than_one() -> None:
         assert found.committed == before
         assert found_before.index < before.index
     assert len(log.members or b"") < 2 * size
-    # The one before counts if the last is taken back.
+    # Truncating the last change restores the previous configuration.
     assert found.truncated(299)
     assert found.current.index == 298
 
 
-def test_peers_of_both_sides_of_a_change_are_heard_until_it_is_committed() -> None:
+def test_a_removed_replica_stays_a_peer_until_the_change_commits() -> None:
     found = membership(log_with(0, 1, 1))
     found.append(THREE.without("c").placed(4, 1))
     assert list(found.peers()) == ["b", "c"]
@@ -226,14 +226,14 @@ def test_a_full_disk_changes_nothing() -> None:
         found.append(THREE.without("c").placed(4, 1))
     assert found.current == THREE
     assert found.is_settled
-    found.install(THREE)  # known already
+    found.install(THREE)  # already stored
     with pytest.raises(DiskFullError):
         found.install(THREE.without("c").placed(90, 7))
     assert found.current == THREE
     assert found.committed == THREE
 
 
-def test_addresses_may_change_by_hand_until_the_group_has_changed() -> None:
+def test_addresses_can_be_edited_until_the_first_membership_change() -> None:
     log = log_with(0, 1, 1)
     membership(log)
     moved = Configuration(
@@ -247,7 +247,7 @@ def test_addresses_may_change_by_hand_until_the_group_has_changed() -> None:
     assert Membership(log, "a", moved, directory_id="x").current.index == 4
 
 
-def test_names_changed_by_hand_are_refused() -> None:
+def test_edited_replica_names_are_rejected() -> None:
     log = log_with(0, 1, 1)
     membership(log)
     stored = log.members
@@ -258,7 +258,7 @@ def test_names_changed_by_hand_are_refused() -> None:
     assert membership(log).current == THREE
 
 
-def test_who_counts_other_replicas_is_not_talked_to() -> None:
+def test_a_peer_with_different_initial_members_is_rejected() -> None:
     found = membership(log_with(0, 1))
     same = Identity("b", 0, "directory-b", founders=("a", "b", "c"))
     other = Identity("b", 0, "directory-b", founders=("a", "b", "c", "d", "e"))
@@ -266,14 +266,14 @@ def test_who_counts_other_replicas_is_not_talked_to() -> None:
         found.admit(other)
     found.admit(same)
     found.install(THREE.without("c").placed(4, 1))
-    found.admit(other)  # it may have been away: the log tells it
+    found.admit(other)  # the peer may have been offline; the log will update it
     assert found.identity.founders == ()
 
 
-def test_the_directory_knows_whose_it_is() -> None:
+def test_the_data_directory_stores_the_replica_identity() -> None:
     log = log_with(0)
     membership(log, incarnation=2)
-    # What is asked for later does not count: the directory does.
+    # The stored identity overrides the arguments of later starts.
     assert membership(log).identity[:4] == ("a", 2, "directory-a", "127.0.0.1:1")
     with pytest.raises(StoreError, match="belongs to replica a, not to b"):
         membership(log, "b")
@@ -282,10 +282,10 @@ def test_the_directory_knows_whose_it_is() -> None:
         membership(log)
 
 
-# --- who may talk to it -------------------------------------------------------------------------
+# --- peer admission -----------------------------------------------------------------------------
 
 
-def test_an_emptied_directory_under_an_old_name_is_refused_after_a_restart_too() -> None:
+def test_a_wiped_replica_is_rejected_even_after_a_restart() -> None:
     log = log_with(0, 1)
     found = membership(log)
     found.admit(Identity("b", 0, "directory-b"))
@@ -295,16 +295,16 @@ def test_an_emptied_directory_under_an_old_name_is_refused_after_a_restart_too()
             again.admit(Identity("b", 0, "another"))
 
 
-def test_strangers_the_removed_and_those_not_known_yet() -> None:
+def test_unknown_and_removed_peers_are_rejected() -> None:
     found = membership(log_with(0, 1))
     with pytest.raises(PeerRefusedError):
         found.admit(Identity("x", 0, "directory-x"))
     found.admit(Identity("b", 0, "directory-b"))
     rebuilt = THREE.without("b").with_learner("b", "h:1", "h:2")
     with pytest.raises(PeerRefusedError):
-        found.admit(Identity("b", 1, "new"))  # this replica has not heard of it yet
+        found.admit(Identity("b", 1, "new"))  # this incarnation is not known yet
     found.append(THREE.without("b").placed(3, 1))
-    found.admit(Identity("b", 0, "directory-b"))  # not committed: it may be the next leader
+    found.admit(Identity("b", 0, "directory-b"))  # removal uncommitted: b may lead next
     found.append(rebuilt.placed(4, 1))
     found.settle(4)
     found.admit(Identity("b", 1, "new"))
@@ -312,7 +312,7 @@ def test_strangers_the_removed_and_those_not_known_yet() -> None:
         found.admit(Identity("b", 0, "directory-b"))
 
 
-def test_one_of_a_later_configuration_is_heard_and_dropped_once_that_is_known() -> None:
+def test_a_peer_from_a_later_configuration_is_admitted_provisionally() -> None:
     found = membership(log_with(0, 1))
     assert not found.admit(Identity("b", 0, "directory-b", "h:2"))
     for peer in (Identity("b", 1, "new", "h:4"), Identity("x", 2, "directory-x", "h:6")):
@@ -320,25 +320,25 @@ def test_one_of_a_later_configuration_is_heard_and_dropped_once_that_is_known() 
         assert not found.admit(peer)
         assert found.places()[peer.replica_id][:2] == (peer.incarnation, peer.raft_address)
     assert found.is_settled
-    assert found.current == THREE  # they do not count
+    assert found.current == THREE  # provisional peers are not members
     later = THREE.without("b").with_learner("b", "h:3", "h:4").with_learner("x", "h:5", "h:6")
     found.append(later.without("x").placed(3, 1))
     assert list(found.peers()) == ["b", "c"]
 
 
-def test_only_those_not_known_yet_take_a_guests_place() -> None:
+def test_provisional_peers_are_limited_until_the_configuration_arrives() -> None:
     found = membership(log_with(0, 1))
     for number in range(MEMBERS_MAX):
         found.admit(Identity(f"x{number}", 1 + number, "directory", "h:4"))
     with pytest.raises(PeerRefusedError):
         found.admit(Identity("one more", 90, "directory", "h:6"))
-    assert found.admit(Identity("x0", 91, "another", "h:4"))  # lives anew
+    assert found.admit(Identity("x0", 91, "another", "h:4"))  # new incarnation
     later = Configuration(members=THREE.members, next_incarnation=99)
     found.append(later.placed(3, 1))
     assert found.admit(Identity("one more", 99, "directory", "h:6"))
 
 
-def test_who_could_not_be_remembered_was_not_met() -> None:
+def test_a_peer_is_not_admitted_if_its_identity_cannot_be_stored() -> None:
     log = log_with(0, 1)
     found = membership(log)
     save = log.save_members
@@ -356,14 +356,14 @@ def test_who_could_not_be_remembered_was_not_met() -> None:
         membership(log).admit(Identity("b", 0, "another"))
 
 
-def test_who_is_fenced_stays_fenced() -> None:
+def test_fencing_survives_a_restart() -> None:
     log = log_with(0, 1)
     membership(log).fence("removed from the group")
     with pytest.raises(ReplicaRemovedError, match="removed from the group"):
         membership(log)
 
 
-def test_programs_older_than_the_group_are_kept_out() -> None:
+def test_peers_below_the_feature_level_are_rejected() -> None:
     log = log_with(0, 1)
     found = membership(log)
     found.reach(0)
@@ -373,13 +373,13 @@ def test_programs_older_than_the_group_are_kept_out() -> None:
     with pytest.raises(PeerRefusedError, match="b runs a program that is older"):
         found.admit(Identity("b", 0, "directory-b", level=0))
     found.admit(Identity("b", 0, "directory-b", level=1))
-    found.admit(Identity("b", 0, "directory-b"))  # the answer to our own hello says no level
-    # The first release stops here: it expects a number.
+    found.admit(Identity("b", 0, "directory-b"))  # a hello response carries no feature level
+    # The first release cannot open this file: it expects an integer here.
     assert isinstance(msgspec.msgpack.decode(log.members or b"")[0], str)
     assert membership(log).current == THREE
 
 
 @pytest.mark.parametrize("name", ["heartbeat_ms", "window_bytes", "apply_count_max"])
-def test_settings_that_are_no_size_or_time_are_refused(name: str) -> None:
+def test_zero_sizes_and_durations_are_rejected(name: str) -> None:
     with pytest.raises(ConfigError, match=name):
         RaftConfig(**{name: 0})

@@ -1,6 +1,6 @@
-"""Defects of pysyncobj 0.3.17, shown on the stock library and absent in ours.
+"""Defects of pysyncobj 0.3.17, reproduced on the stock library and absent from our engine.
 
-Each test runs one scenario on both. If the stock half fails, upstream has changed: read its new
+Most tests run one scenario on both. If the stock half fails, upstream has changed: read its new
 code before touching `dledger.raft`.
 """
 
@@ -34,13 +34,13 @@ def replies(replica: StockReplica | OurReplica) -> list[dict[str, Any]]:
     return [m for _, m in replica.sent if m["type"] == "next_node_idx"]
 
 
-def test_1_a_success_reply_does_not_resend_what_is_in_flight() -> None:
+def test_1_a_success_response_does_not_resend_in_flight_entries() -> None:
     def scenario(replica: StockReplica | OurReplica) -> tuple[int, int]:
         replica.lead()
         for number in range(3):
             replica.propose(b"%d" % number)
         last = replica.log()[-1][0]
-        replica.reply("b", last - 1, success=True)  # confirms all but the last two
+        replica.reply("b", last - 1, success=True)  # acks all but the last two entries
         peer = next(node for node in replica.get("otherNodes") if node.id == "b")
         return int(replica.get("raftNextIndex")[peer]), last + 1
 
@@ -50,7 +50,7 @@ def test_1_a_success_reply_does_not_resend_what_is_in_flight() -> None:
     assert stayed == expected
 
 
-def test_2_a_repeated_append_truncates_nothing() -> None:
+def test_2_a_duplicate_append_truncates_nothing() -> None:
     def scenario(replica: StockReplica | OurReplica) -> int:
         replica.append("b", 1, (1, 0), TAIL)
         replica.append("b", 1, (1, 0), TAIL[:1])  # an older message, sent again
@@ -79,7 +79,7 @@ def test_2_a_committed_entry_is_never_truncated() -> None:
         ours.append("c", 2, (3, 1), [(4, 2, b"\x10new")])
 
 
-def test_3_a_conflict_is_found_in_one_round_not_one_index_a_heartbeat() -> None:
+def test_3_a_conflict_is_resolved_in_one_round_trip() -> None:
     stale = [(index, 1, b"\x10s") for index in range(2, 102)]
 
     def hint(replica: StockReplica | OurReplica) -> int:
@@ -102,7 +102,7 @@ def test_3_a_conflict_is_found_in_one_round_not_one_index_a_heartbeat() -> None:
     assert resent(OurReplica()) == 1
 
 
-def test_4_a_reply_of_an_earlier_leadership_counts_for_nothing() -> None:
+def test_4_a_response_from_an_earlier_term_is_ignored() -> None:
     def match_after_stale_reply(replica: StockReplica | OurReplica) -> int:
         replica.append("b", 4, (1, 0))
         replica.lead()
@@ -117,7 +117,7 @@ def test_4_a_reply_of_an_earlier_leadership_counts_for_nothing() -> None:
 
 
 def test_5_the_stock_journal_never_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ours: tests of the CommitLog and the vote file, and the durability tests below."""
+    """Our syncs are covered by the CommitLog and vote file tests, and by the tests below."""
     calls: list[int] = []
     monkeypatch.setattr(os, "fsync", calls.append)
     monkeypatch.setattr(os, "fdatasync", calls.append)
@@ -128,10 +128,10 @@ def test_5_the_stock_journal_never_syncs(tmp_path: Path, monkeypatch: pytest.Mon
     journal._destroy()
 
 
-def test_5_a_follower_confirms_only_what_is_durable() -> None:
+def test_5_a_follower_acks_only_durable_entries() -> None:
     stock = StockReplica()
     stock.append("b", 1, (1, 0), TAIL)
-    assert replies(stock)[-1]["success"]  # at once, nothing synced
+    assert replies(stock)[-1]["success"]  # acked immediately, without a sync
 
     ours = OurReplica()
     ours.durable = False
@@ -225,7 +225,7 @@ def test_8_a_replica_without_a_leader_does_not_raise_its_term() -> None:
     assert term_after_silence(OurReplica()) == 0
 
 
-def test_8_a_leader_learns_of_a_later_term_from_the_reply() -> None:
+def test_8_a_leader_learns_of_a_later_term_from_the_response() -> None:
     def answered(replica: StockReplica | OurReplica) -> bool:
         replica.append("b", 9, (1, 0))
         del replica.sent[:]
@@ -272,7 +272,7 @@ def test_12_a_snapshot_piece_moves_no_commit_index() -> None:
     assert commit_after_piece(OurReplica()) == 1
 
 
-def test_12_the_commit_index_is_clamped_to_what_is_verified() -> None:
+def test_12_the_commit_index_is_clamped_to_the_verified_prefix() -> None:
     ours = OurReplica()
     ours.append("b", 1, (1, 0), TAIL)
     ours.append("c", 2, (2, 1), commit=100)  # matches up to 2; the rest is not verified
@@ -311,8 +311,7 @@ def test_each_private_field_is_checked(name: str) -> None:
         pysyncobj_adapter.check_fields(ours.engine)
 
 
-def test_a_missing_override_would_be_noticed() -> None:
-    """Every method that the engine overrides is one that the library has."""
+def test_every_override_is_a_known_library_method() -> None:
     adapter = vars(pysyncobj_adapter.SyncObjAdapter)
     overridden = {n for n, value in adapter.items() if n.startswith("_SyncObj") and callable(value)}
     known = {f"_SyncObj{name}" for name in pysyncobj_adapter.LIBRARY_METHODS}

@@ -1,4 +1,4 @@
-"""A leader that a message has just deposed refuses everything before its listeners know."""
+"""A just-deposed Raft leader rejects requests even before its listeners are notified."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 def recording(group: RaftGroup, sender: str, receiver: str | None) -> list[dict[str, Any]]:
-    """Returns the list in which the messages of one replica (to one other) will appear."""
+    """Return a list that collects the messages from `sender` (to `receiver`, if given)."""
     held: list[dict[str, Any]] = []
     transport = group.transports[sender]
     send = transport.send
@@ -28,7 +28,7 @@ def recording(group: RaftGroup, sender: str, receiver: str | None) -> list[dict[
 
 
 async def deposed(group: RaftGroup) -> RaftNode:
-    """Returns a leader that has this moment taken the first message of its successor."""
+    """Return a leader that has just received the first message from its successor."""
     await group.start()
     old = await group.serving_leader()
     others = [node for node in group.nodes.values() if node is not old]
@@ -42,8 +42,8 @@ async def deposed(group: RaftGroup) -> RaftNode:
     return old
 
 
-def test_a_proposal_in_the_turn_in_which_the_leader_is_deposed() -> None:
-    """It was an InvariantError that ended the process, though nothing was wrong."""
+def test_a_just_deposed_leader_rejects_proposals() -> None:
+    """The proposal must not raise a fatal InvariantError."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -62,8 +62,8 @@ def test_a_proposal_in_the_turn_in_which_the_leader_is_deposed() -> None:
     run_virtual(main())
 
 
-def test_a_read_barrier_in_the_turn_in_which_the_leader_is_deposed() -> None:
-    """It sent appends as the leader of the term in which another one leads."""
+def test_a_just_deposed_leader_rejects_read_barriers() -> None:
+    """The old leader must not send appends in its successor's term."""
 
     async def main() -> None:
         group = RaftGroup(3)

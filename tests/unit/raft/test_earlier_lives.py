@@ -1,4 +1,4 @@
-"""What belongs to an earlier life of a leader says nothing to its next one."""
+"""Raft round numbers: responses from before a leader's restart confirm nothing after it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 def late_answers(replica: OurReplica, round_: int) -> list[dict[str, Any]]:
-    """Answers of the present term, to what was sent in another."""
+    """Return responses in the current term to requests from an earlier term."""
     of_snapshot = {"applied_index": 9, "position": 0, "first_index": 2}
     of_append = {"next_node_idx": 1, "success": False, "reset": False, "session": 0}
     common = {"term": replica.engine.current_term, "round": round_}
@@ -28,7 +28,7 @@ def late_answers(replica: OurReplica, round_: int) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("kind", [0, 1])
-def test_an_answer_to_an_earlier_life_confirms_no_round(kind: int) -> None:
+def test_a_response_from_before_a_restart_confirms_no_round(kind: int) -> None:
     replica = OurReplica()
     replica.lead()
     asked = replica.engine.begin_round()
@@ -39,8 +39,8 @@ def test_an_answer_to_an_earlier_life_confirms_no_round(kind: int) -> None:
     assert replica.engine.round_confirmed(asked)
 
 
-def test_a_follower_repeats_no_number_of_an_earlier_term() -> None:
-    """For leaders of the first releases, which count from 0 in each life."""
+def test_a_follower_does_not_echo_rounds_of_an_earlier_term() -> None:
+    """Protect leaders of the first releases, which count rounds from 0 after each start."""
     replica = OurReplica()
     replica.append("b", 3, (1, 0))
     piece = dict.fromkeys(("applied_index", "size", "crc", "position", "piece_crc"), 0)
@@ -51,7 +51,7 @@ def test_a_follower_repeats_no_number_of_an_earlier_term() -> None:
     assert [(answer["term"], answer["round"]) for _, answer in replica.sent] == [(3, 0), (3, 0)]
 
 
-def test_questions_of_another_life_have_other_numbers() -> None:
+def test_pre_vote_rounds_differ_across_restarts() -> None:
     numbers = []
     for start in (0.0, 10.0):
         replica = OurReplica()
@@ -76,12 +76,12 @@ def test_questions_of_another_life_have_other_numbers() -> None:
 
 
 @pytest.mark.parametrize("older", ["nobody", "followers", "leader"])
-def test_a_late_answer_about_a_snapshot_confirms_no_read(
+def test_a_late_snapshot_response_confirms_no_read(
     older: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader dies while a follower installs its snapshot, leads again, and is cut off.
+    """Restart, re-elect and isolate the leader while a follower installs its snapshot.
 
-    Also where one side is of a release that knows nothing of this.
+    The read must fail even if one side runs a release without this protection.
     """
     if older == "followers":
         monkeypatch.setattr(Engine, "_echoed_round", lambda _self, message: message["round"])
@@ -97,7 +97,7 @@ def test_a_late_answer_about_a_snapshot_confirms_no_read(
         group.network.isolate(slow)
         for number in range(50):
             await group.put(b"%d" % number)
-        await asyncio.sleep(30.0)  # its rounds count up
+        await asyncio.sleep(30.0)  # let the round counter grow
         for name in (leader, other):
             group.snapshots[name].take(keep=5)
         group.snapshots[slow].install_delay_s = 8.0

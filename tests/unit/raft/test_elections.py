@@ -1,4 +1,4 @@
-"""Who may depose a leader: late answers, pauses and load must not."""
+"""Raft elections: late responses, process pauses and load must not depose a leader."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 class SlowClock(ManualClock):
-    """A clock of a process that is held up before each look at it."""
+    """Clock that simulates a process pause before each reading."""
 
     pause_s = 0.0
 
@@ -25,7 +25,7 @@ class SlowClock(ManualClock):
 
 
 def follower_without_leader() -> OurReplica:
-    """A replica that has just asked whether it may hold an election."""
+    """Return a replica that has just sent pre-vote requests."""
     replica = OurReplica()
     replica.append("b", 1, (1, 0))
     replica.clock.advance(0.7)
@@ -52,7 +52,7 @@ def test_a_grant_counts_only_while_the_leader_is_silent() -> None:
     assert not asked(replica, "request_vote")
 
 
-def test_a_grant_counts_only_for_the_question_that_it_answers() -> None:
+def test_a_grant_counts_only_for_its_own_pre_vote_round() -> None:
     replica = follower_without_leader()
     [first, _] = asked(replica, "pre_vote")
     replica.append("b", 1, (1, 0))
@@ -65,7 +65,7 @@ def test_a_grant_counts_only_for_the_question_that_it_answers() -> None:
     assert asked(replica, "request_vote")
 
 
-def test_a_grant_of_the_first_release_names_no_question() -> None:
+def test_a_grant_without_a_round_from_the_first_release_counts() -> None:
     replica = follower_without_leader()
     grant(replica, "c")
     assert asked(replica, "request_vote")
@@ -97,7 +97,7 @@ def test_a_pause_in_the_middle_of_a_proposal_does_no_harm(pause_s: float) -> Non
     assert replica.engine.role == LEADER
 
 
-def test_a_pre_vote_that_arrives_late_deposes_nobody() -> None:
+def test_a_late_pre_vote_does_not_depose_the_leader() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -124,8 +124,8 @@ def test_a_pre_vote_that_arrives_late_deposes_nobody() -> None:
 
 
 @pytest.mark.parametrize(("who", "pause_s"), [("followers", 0.7), ("all", 0.7), ("all", 5.0)])
-def test_who_did_not_run_does_not_take_the_leader_for_silent(who: str, pause_s: float) -> None:
-    """Two followers are a majority, which would elect one of them."""
+def test_paused_followers_do_not_time_out_the_leader(who: str, pause_s: float) -> None:
+    """The two followers form a majority and could elect a new leader."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -133,7 +133,7 @@ def test_who_did_not_run_does_not_take_the_leader_for_silent(who: str, pause_s: 
         leader = await group.serving_leader()
         stopped = [name for name in group.ids if who == "all" or name != leader.replica_id]
         term = leader.term
-        for offset_s in (0.0, 0.01, 0.02, 0.03, 0.04, 0.05, 0.06, 0.07):  # of a heartbeat
+        for offset_s in (0.0, 0.01, 0.02, 0.03, 0.04, 0.05, 0.06, 0.07):  # heartbeat phase
             await asyncio.sleep(0.5 + offset_s)
             group.pause(*stopped)
             await asyncio.sleep(pause_s)
@@ -145,8 +145,8 @@ def test_who_did_not_run_does_not_take_the_leader_for_silent(who: str, pause_s: 
     run_virtual(main())
 
 
-def test_few_leaders_on_a_machine_that_has_little_time_for_them() -> None:
-    """Followers that stand still for up to 0.6 s, again and again, each on its own."""
+def test_leadership_is_stable_on_an_overloaded_machine() -> None:
+    """Pause each follower repeatedly and independently for up to 0.6 s."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -171,14 +171,14 @@ def test_few_leaders_on_a_machine_that_has_little_time_for_them() -> None:
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 2.0])
-def test_a_leader_that_dies_is_missed_as_soon_as_ever_after_a_pause(pause_s: float) -> None:
+def test_a_pause_does_not_delay_detection_of_a_dead_leader(pause_s: float) -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
         leader = await group.serving_leader()
         followers = [name for name in group.ids if name != leader.replica_id]
         await asyncio.sleep(1)
-        group.network.isolate(leader.replica_id)  # nobody's connection is reset
+        group.network.isolate(leader.replica_id)  # no connection is reset
         group.pause(*followers)
         await asyncio.sleep(pause_s)
         group.resume(*followers)
@@ -190,7 +190,7 @@ def test_a_leader_that_dies_is_missed_as_soon_as_ever_after_a_pause(pause_s: flo
     run_virtual(main())
 
 
-def test_a_candidate_that_hears_a_leader_of_its_term_follows() -> None:
+def test_a_candidate_follows_a_leader_of_its_term() -> None:
     replica = follower_without_leader()
     grant(replica, "c")
     assert replica.engine.role == CANDIDATE
@@ -198,14 +198,14 @@ def test_a_candidate_that_hears_a_leader_of_its_term_follows() -> None:
     assert replica.engine.role == FOLLOWER
 
 
-def test_a_question_is_not_repeated_at_every_tick() -> None:
+def test_pre_vote_is_not_resent_on_every_tick() -> None:
     replica = follower_without_leader()
     replica.tick()
     replica.tick()
     assert len(asked(replica, "pre_vote")) == 2, "one for each of the others"
 
 
-def test_a_vote_is_stored_before_it_is_told_and_given_once() -> None:
+def test_a_vote_is_persisted_before_it_is_sent_and_granted_once() -> None:
     replica = OurReplica()
     question = {"type": "request_vote", "term": 3, "last_log_index": 9, "last_log_term": 2}
     told_before: list[int] = []

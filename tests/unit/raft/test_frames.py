@@ -1,4 +1,4 @@
-"""A frame of Raft is the same whether it arrives whole or in pieces."""
+"""Raft message framing: decoding does not depend on how the stream is split."""
 
 from dledger.raft.messages import MessageDecoder, decode_message, encode_message
 

@@ -1,4 +1,4 @@
-"""A group of real nodes on virtual time: elections, replication, fail-over, durability."""
+"""Raft groups on virtual time: elections, replication, failover and durability."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_elects_one_leader_and_replicates(size: int) -> None:
 
 @pytest.mark.parametrize("size", [3, 5])
 def test_replicas_far_apart_elect_a_leader(size: int) -> None:
-    """Answers take longer than a replica without a leader waits before it asks again."""
+    """The round trip is longer than a leaderless replica's pre-vote retry interval."""
 
     async def main() -> None:
         group = RaftGroup(size, delay_s=0.05)
@@ -61,7 +61,7 @@ def test_a_killed_leader_is_replaced_at_once() -> None:
         group.crash(old.replica_id)
         new = await group.serving_leader()
         assert new.term > old.term
-        # The connection was reset, so nobody waits for the election timeout.
+        # The connection reset starts an election before the election timeout.
         assert group.loop.time() - started < 0.3
         await group.put(b"after")
         await group.start([old.replica_id])
@@ -143,7 +143,7 @@ def test_nothing_is_acknowledged_before_a_majority_is_durable() -> None:
     run_virtual(main())
 
 
-def test_leader_and_no_follower_durable_is_not_enough() -> None:
+def test_an_entry_durable_only_on_the_leader_is_not_committed() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -156,15 +156,15 @@ def test_leader_and_no_follower_durable_is_not_enough() -> None:
         group.logs[leader.replica_id].sync()
         await asyncio.sleep(0.3)
         assert not outcome
-        await asyncio.sleep(6)  # the proposal deadline: indefinite
+        await asyncio.sleep(6)  # the proposal times out with an unknown outcome
         assert isinstance(outcome[0], CommitTimeoutError)
-        assert leader.is_serving  # heartbeats are answered although the disks are slow
+        assert leader.is_serving  # followers ack heartbeats although their disks are slow
         await group.stop()
 
     run_virtual(main())
 
 
-def test_a_single_replica_commits_only_what_is_durable() -> None:
+def test_a_single_replica_commits_only_durable_entries() -> None:
     async def main() -> None:
         group = RaftGroup(1)
         await group.start()
@@ -191,7 +191,7 @@ def test_restart_applies_nothing_twice() -> None:
         await group.converged()
         for replica in group.ids:
             group.crash(replica)
-        await group.start()  # ListMachine refuses an index it has already applied
+        await group.start()  # ListMachine rejects an index it has already applied
         await group.put(b"again")
         await group.converged()
         assert len(group.machines["r1"].applied) == 11
@@ -201,7 +201,7 @@ def test_restart_applies_nothing_twice() -> None:
     run_virtual(main())
 
 
-def test_power_loss_of_all_keeps_everything_acknowledged() -> None:
+def test_group_wide_power_loss_keeps_all_acked_entries() -> None:
     async def main() -> None:
         group = RaftGroup(3, sync_delay_s=0.004)
         await group.start()
@@ -232,8 +232,8 @@ def test_power_loss_of_all_keeps_everything_acknowledged() -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 4])
-def test_a_follower_that_lost_what_it_had_confirmed_gets_it_again(lost: int) -> None:
-    """With flush "async" a power cut does that. The same entry was asked for 500 times a second."""
+def test_acked_entries_that_a_follower_lost_are_resent(lost: int) -> None:
+    """With flush "async", a power loss can drop acked entries. The retries must not loop."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -257,7 +257,7 @@ def test_a_follower_that_lost_what_it_had_confirmed_gets_it_again(lost: int) -> 
     run_virtual(main())
 
 
-def test_a_lost_copy_commits_nothing() -> None:
+def test_a_lost_copy_does_not_count_towards_the_quorum() -> None:
     async def main() -> None:
         group = RaftGroup(5)
         await group.start()
@@ -273,13 +273,13 @@ def test_a_lost_copy_commits_nothing() -> None:
         await group.wait(lambda: leader.peer_progress()[follower]["match_index"] == index, 0.5)
         group.crash(follower)
         group.logs[follower].lose_last(1)
-        group.logs[follower].full = True  # so it does not get it again
+        group.logs[follower].full = True  # keep the follower from storing the entry again
         await group.start([follower])
         await group.wait(lambda: leader.peer_progress()[follower]["match_index"] < index, 0.5)
         group.network.heal()
         for name in others[1:]:
             group.crash(name)
-        # On the leader and one of the others: two of five.
+        # The entry is on the leader and one follower: two of five.
         await group.wait(lambda: leader.peer_progress()[others[0]]["match_index"] == index, 0.5)
         await asyncio.sleep(0.2)
         assert leader.is_serving
@@ -291,7 +291,7 @@ def test_a_lost_copy_commits_nothing() -> None:
     run_virtual(main())
 
 
-def test_a_full_disk_is_not_sent_the_same_entries_all_the_time() -> None:
+def test_resends_to_a_follower_with_a_full_disk_are_throttled() -> None:
     async def main() -> None:
         group = RaftGroup(3, config=RaftConfig(append_bytes_max=4096, window_bytes=1 << 20))
         await group.start()
@@ -310,7 +310,7 @@ def test_a_full_disk_is_not_sent_the_same_entries_all_the_time() -> None:
         for _ in range(200):
             await leader.submit(b"\x40" * 4000)
             await asyncio.sleep(0.01)
-        # Once for each entry, and all of them again once a second.
+        # Each entry is sent once, plus a full resend once per second.
         assert 200 <= sent <= 1000, sent
         group.logs[follower].full = False
         await group.wait(lambda: group.nodes[follower].applied_index == leader.applied_index)
@@ -319,7 +319,7 @@ def test_a_full_disk_is_not_sent_the_same_entries_all_the_time() -> None:
     run_virtual(main())
 
 
-def test_a_leader_knows_whose_full_disks_keep_the_group_from_storing_more() -> None:
+def test_the_leader_reports_replicas_whose_full_disks_block_commits() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -345,7 +345,7 @@ def test_a_leader_knows_whose_full_disks_keep_the_group_from_storing_more() -> N
     run_virtual(main())
 
 
-def test_a_full_disk_refuses_definitely_and_recovers() -> None:
+def test_a_full_disk_rejects_proposals_definitely_and_recovers() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -356,7 +356,7 @@ def test_a_full_disk_refuses_definitely_and_recovers() -> None:
             leader.propose(b"\x10x", lambda _r, _e: None)
         assert leader.is_serving
         group.logs[leader.replica_id].full = False
-        # A follower without room does not confirm; the others go on; later it catches up.
+        # A follower with a full disk does not ack. The others continue, and it catches up later.
         follower = next(r for r in group.ids if r != leader.replica_id)
         group.logs[follower].full = True
         for number in range(10):
@@ -369,7 +369,7 @@ def test_a_full_disk_refuses_definitely_and_recovers() -> None:
     run_virtual(main())
 
 
-def test_a_state_machine_without_room_applies_later() -> None:
+def test_a_state_machine_with_a_full_disk_applies_later() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -387,8 +387,8 @@ def test_a_state_machine_without_room_applies_later() -> None:
     run_virtual(main())
 
 
-def test_while_committed_entries_cannot_be_applied_all_else_is_refused_definitely() -> None:
-    """They were taken, committed, and ended as unknown when their time was up."""
+def test_requests_are_rejected_definitely_while_applying_is_blocked() -> None:
+    """Accepted proposals would commit and then time out with an unknown outcome."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -406,7 +406,7 @@ def test_while_committed_entries_cannot_be_applied_all_else_is_refused_definitel
             with pytest.raises(DiskFullError):
                 await leader.read_barrier()
             await asyncio.sleep(0.05)
-        # One taken in the same turn sees all that was acknowledged; it may end either way.
+        # A barrier from the same loop iteration sees all acked entries; it may pass or fail.
         assert barrier.done()
         barrier.exception()
         assert group.logs[leader.replica_id].last_index == last_index
@@ -460,7 +460,8 @@ def test_a_slow_follower_has_a_bounded_window_and_catches_up() -> None:
         await group.start()
         leader = await group.serving_leader()
         slow = next(r for r in group.ids if r != leader.replica_id)
-        group.network.cut(slow, leader.replica_id)  # it receives, but its replies are lost
+        # the follower receives, but its responses are lost
+        group.network.cut(slow, leader.replica_id)
         body = b"\x10" + b"x" * 100_000
         for _ in range(300):
             await leader.submit(body)
@@ -472,7 +473,7 @@ def test_a_slow_follower_has_a_bounded_window_and_catches_up() -> None:
     run_virtual(main())
 
 
-def test_state_ahead_of_the_log_is_refused() -> None:
+def test_state_ahead_of_the_log_is_rejected() -> None:
     async def main() -> None:
         group = RaftGroup(1)
         group.machines["r0"].applied_index = 99
@@ -482,9 +483,9 @@ def test_state_ahead_of_the_log_is_refused() -> None:
     run_virtual(main())
 
 
-def test_a_tick_that_only_puts_the_next_one_off_leaves_the_timer_alone() -> None:
+def test_postponing_the_next_tick_does_not_reset_the_timer() -> None:
     async def main() -> None:
-        # Nothing but heartbeats and elections is waited for.
+        # Leave heartbeats and elections as the only deadlines.
         config = RaftConfig(commit_notice_ms=1000, apply_delay_ms=1000, spare_delay_ms=0)
         group = RaftGroup(3, config=config)
         await group.start()
@@ -504,7 +505,7 @@ def test_a_tick_that_only_puts_the_next_one_off_leaves_the_timer_alone() -> None
         for number in range(300):
             await group.put(b"%d" % number)
         assert counts["timer"] < counts["tick"] / 4, counts
-        # But nobody sleeps for longer than before.
+        # Idle replicas still tick at least every TICK_MAX_S.
         before = dict(counts)
         await asyncio.sleep(10 * TICK_MAX_S)
         assert counts["timer"] - before["timer"] >= 30, (before, counts)
@@ -516,7 +517,7 @@ def test_a_tick_that_only_puts_the_next_one_off_leaves_the_timer_alone() -> None
     run_virtual(main())
 
 
-def test_a_commit_is_told_by_the_next_entry_or_a_little_later() -> None:
+def test_a_commit_is_announced_with_the_next_entry_or_after_a_delay() -> None:
     async def main() -> None:
         group = RaftGroup(3, delay_s=0.0005, config=RaftConfig(spare_delay_ms=0))
         await group.start()
@@ -538,7 +539,7 @@ def test_a_commit_is_told_by_the_next_entry_or_a_little_later() -> None:
         beats = (group.loop.time() - began) * 1000 / group.config.heartbeat_ms
         assert sent["entries"] == 40
         assert sent["none"] <= 2 * (beats + 1), (sent, beats)
-        # Nothing follows the last one, so it is told, before a heartbeat is due.
+        # No entry follows the last commit, so it is announced before the next heartbeat.
         await asyncio.sleep(0.06)
         applied = {machine.applied_index for machine in group.machines.values()}
         assert applied == {leader.applied_index}
@@ -547,7 +548,7 @@ def test_a_commit_is_told_by_the_next_entry_or_a_little_later() -> None:
     run_virtual(main())
 
 
-def test_a_follower_applies_together_what_is_committed_within_a_moment() -> None:
+def test_a_follower_applies_closely_spaced_commits_in_one_batch() -> None:
     async def main() -> None:
         group = RaftGroup(3, delay_s=0.0002, sync_delay_s=0.0002)
         await group.start()
@@ -564,7 +565,7 @@ def test_a_follower_applies_together_what_is_committed_within_a_moment() -> None
         for number in range(100):
             await leader.submit(b"\x10%d" % number)
         await group.converged()
-        assert calls.pop(leader.replica_id) == 100  # each is answered as soon as it can be
+        assert calls.pop(leader.replica_id) == 100  # the leader applies each entry immediately
         assert all(count < 50 for count in calls.values()), calls
         await group.stop()
 
@@ -584,7 +585,7 @@ def test_a_busy_group_keeps_few_timers() -> None:
     run_virtual(main())
 
 
-def test_who_waits_for_a_majority_hears_that_the_replica_stops() -> None:
+def test_stopping_a_replica_fails_pending_read_barriers() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()

@@ -1,4 +1,4 @@
-"""A leader applies together what it has answered and nobody waits for."""
+"""Deferred apply: the Raft leader batches entries whose response has already been sent."""
 
 import asyncio
 
@@ -21,11 +21,11 @@ async def started():
 
 
 async def answered(leader, body=b"", *, may_wait=True, callback=lambda *_: None):
-    """Proposes, and returns how much is not applied when the answer is heard."""
+    """Propose an entry and return the number of unapplied entries once it commits."""
     heard = asyncio.get_running_loop().create_future()
 
     def on_committed():
-        heard.set_result(None)  # raises, and ends the replica, if it is called twice
+        heard.set_result(None)  # a second call raises and stops the replica
         return may_wait
 
     leader.propose(b"\x10" + body, callback, on_committed)
@@ -37,7 +37,7 @@ def unapplied(leader):
     return leader.commit_index - leader.applied_index
 
 
-def test_it_is_applied_within_the_delay_from_the_first_and_each_gets_its_result():
+def test_deferred_entries_are_applied_within_the_delay():
     async def main():
         group, leader = await started()
         errors = []
@@ -52,7 +52,7 @@ def test_it_is_applied_within_the_delay_from_the_first_and_each_gets_its_result(
     run_virtual(main())
 
 
-def test_only_little_is_put_off():
+def test_deferred_entries_are_limited_by_count_and_size():
     async def main():
         group, leader = await started()
         counts = [await answered(leader) for _ in range(PUT_OFF_COUNT_MAX)]
@@ -80,7 +80,7 @@ async def _is_asked(leader):
     ],
     ids=["asked", "read", "other entry", "awaited entry", "hand-over", "stop"],
 )
-def test_it_is_applied_at_once_when_something_needs_it(event):
+def test_deferred_entries_are_applied_immediately_on_demand(event):
     async def main():
         group, leader = await started()
         began = group.loop.time()
@@ -94,11 +94,11 @@ def test_it_is_applied_at_once_when_something_needs_it(event):
     run_virtual(main())
 
 
-def test_nothing_is_answered_early_behind_an_entry_that_may_change_the_answer():
+def test_no_early_response_behind_an_entry_that_may_change_the_result():
     async def main():
         group, leader = await started()
         seen = []
-        group.pause(leader.replica_id)  # then it hears of all three commits at once
+        group.pause(leader.replica_id)  # the three entries then commit together
         before = leader.applied_index
         leader.propose(b"\x10deletes the topic", lambda *_: None)
         for _ in range(2):
@@ -113,7 +113,7 @@ def test_nothing_is_answered_early_behind_an_entry_that_may_change_the_answer():
     run_virtual(main())
 
 
-def test_a_callback_that_asks_for_applying_has_nothing_applied_twice():
+def test_applying_from_a_callback_applies_nothing_twice():
     async def main():
         group, leader = await started()
 

@@ -1,4 +1,4 @@
-"""Who has no leader for long hears why, once, and when that is over."""
+"""Raft quorum monitor: a prolonged loss of quorum and the recovery are each logged once."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Engine:
         return ["b", "c"]
 
 
-def test_a_group_without_a_majority_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_quorum_loss_and_recovery_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     engine = Engine()
     watch = MajorityWatch(engine)
     with caplog.at_level(logging.INFO):

@@ -31,7 +31,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 async def change(group: RaftGroup, what: str, *arguments: str) -> Configuration:
-    """Asks whoever leads until the change is made, as the command line does."""
+    """Retry a change on the current leader until it succeeds, as the CLI does."""
     deadline = group.loop.time() + 20
     while True:
         leader = await group.serving_leader()
@@ -45,13 +45,13 @@ async def change(group: RaftGroup, what: str, *arguments: str) -> Configuration:
 
 
 async def add(group: RaftGroup, name: str) -> None:
-    """Adds a replica and starts it with what the leader said."""
+    """Add a replica and start it with the configuration that the leader returned."""
     group.prepare(name, await change(group, "add", name, f"{name}:1", f"{name}:2"))
     await group.start([name])
 
 
 async def voter(group: RaftGroup, name: str, timeout_s: float = 20.0) -> None:
-    """Waits until all running replicas count a replica."""
+    """Wait until all running replicas list `name` as a voter."""
     await group.wait(
         lambda: all(name in node.configuration.voters for node in group.nodes.values()), timeout_s
     )
@@ -90,7 +90,7 @@ def test_a_group_grows_from_one_to_five_and_shrinks_again() -> None:
     run_virtual(main())
 
 
-def test_a_learner_gets_everything_but_neither_counts_nor_votes() -> None:
+def test_a_learner_replicates_but_is_not_part_of_the_quorum() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -100,18 +100,18 @@ def test_a_learner_gets_everything_but_neither_counts_nor_votes() -> None:
         await group.start(["r3"])
         await group.put(b"x")
         await group.converged()
-        # Two of three down: with the learner it would be two of four that agree.
+        # Crash two of the three voters, leaving only the leader and the learner.
         for name in group.ids:
             if name not in ("r3", leader.replica_id):
                 group.crash(name)
         outcome: list[object] = []
         leader.propose(b"\x10y", lambda _result, error: outcome.append(error))
-        await group.wait(lambda: not leader.is_serving, 5.0)  # check quorum does not count it
+        await group.wait(lambda: not leader.is_serving, 5.0)  # check quorum ignores learners
         assert isinstance(outcome[0], (LeadershipLostError, CommitTimeoutError))
         term = max(node.term for node in group.nodes.values())
         await asyncio.sleep(5.0)
         assert group.leader() is None
-        assert max(node.term for node in group.nodes.values()) == term  # nobody stood for election
+        assert max(node.term for node in group.nodes.values()) == term  # no election started
         del leader.changes.advance
         await group.start([name for name in group.ids if name not in group.nodes])
         await group.put(b"z")
@@ -123,7 +123,7 @@ def test_a_learner_gets_everything_but_neither_counts_nor_votes() -> None:
     run_virtual(main())
 
 
-def test_a_learner_whose_leader_died_before_telling_it_of_its_promotion_votes() -> None:
+def test_a_learner_that_missed_its_promotion_still_votes() -> None:
     async def main() -> None:
         group = RaftGroup(2)
         await group.start()
@@ -131,7 +131,7 @@ def test_a_learner_whose_leader_died_before_telling_it_of_its_promotion_votes() 
         leader = await group.serving_leader()
         other = follower_of(group, leader)
         await group.wait(lambda: "r2" in group.nodes["r2"].configuration.learners, poll_s=0.0005)
-        # The learner hears nothing from here on, so that only the two know of the promotion.
+        # Cut off the learner, so that only the two voters know of the promotion.
         for name in (leader.replica_id, other):
             group.network.cut(name, "r2")
         term = leader.term
@@ -149,11 +149,11 @@ def test_a_learner_whose_leader_died_before_telling_it_of_its_promotion_votes() 
     run_virtual(main())
 
 
-def test_a_learner_that_does_not_catch_up_stays_one() -> None:
+def test_a_learner_that_does_not_catch_up_is_not_promoted() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
-        await change(group, "add", "r3", "r3:1", "r3:2")  # and it is never started
+        await change(group, "add", "r3", "r3:1", "r3:2")  # r3 is never started
         await asyncio.sleep(5)
         leader = await group.serving_leader()
         assert leader.configuration.learners == ("r3",)
@@ -165,7 +165,7 @@ def test_a_learner_that_does_not_catch_up_stays_one() -> None:
     run_virtual(main())
 
 
-def test_a_leader_that_is_removed_hands_over_first_and_is_told_in_the_end() -> None:
+def test_a_removed_leader_transfers_leadership_and_then_stops() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -181,7 +181,7 @@ def test_a_leader_that_is_removed_hands_over_first_and_is_told_in_the_end() -> N
         term = new.term
         await asyncio.sleep(3.0)
         assert new.is_serving
-        assert new.term == term  # not disturbed by who is gone
+        assert new.term == term  # the removed replica caused no election
         group.crash(old.replica_id)
         await group.put(b"by two")
         await group.converged()
@@ -190,7 +190,7 @@ def test_a_leader_that_is_removed_hands_over_first_and_is_told_in_the_end() -> N
     run_virtual(main())
 
 
-def test_a_replica_that_was_down_when_it_was_removed_learns_it_when_it_is_back() -> None:
+def test_a_replica_removed_while_offline_stops_on_its_return() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -202,7 +202,7 @@ def test_a_replica_that_was_down_when_it_was_removed_learns_it_when_it_is_back()
         await group.start([gone])
         await group.wait(lambda: gone in group.fatal)
         assert isinstance(group.fatal[gone], ReplicaRemovedError)
-        with pytest.raises(ReplicaRemovedError):  # and remembers it
+        with pytest.raises(ReplicaRemovedError):  # the removal is persisted
             await group.start([gone])
         await asyncio.sleep(2)
         assert leader.is_serving
@@ -212,7 +212,7 @@ def test_a_replica_that_was_down_when_it_was_removed_learns_it_when_it_is_back()
     run_virtual(main())
 
 
-def test_refusals() -> None:
+def test_invalid_membership_changes_are_rejected() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -226,13 +226,13 @@ def test_refusals() -> None:
             await leader.changes.add("r1", "h:1", "h:2")
         with pytest.raises(InvalidParameterError):
             await leader.changes.add("r3", "", "h:2")
-        # One at a time.
+        # Only one change may be in progress.
         first = asyncio.ensure_future(leader.changes.add("r3", "h:1", "h:2"))
         await asyncio.sleep(0)
         with pytest.raises(ChangeRefusedError, match="in progress"):
             await leader.changes.remove(follower)
         await first
-        # Never below a majority that can be reached.
+        # A change must leave a reachable majority.
         group.crash(follower)
         other = next(
             name
@@ -250,7 +250,7 @@ def test_refusals() -> None:
     run_virtual(main())
 
 
-def test_an_uncommitted_change_is_taken_back_with_its_entry() -> None:
+def test_an_uncommitted_change_is_rolled_back_with_its_entry() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -260,7 +260,7 @@ def test_an_uncommitted_change_is_taken_back_with_its_entry() -> None:
         group.network.isolate(old.replica_id)
         errors: list[DLedgerError | None] = []
         old.propose_configuration(old.configuration.without(gone), lambda _r, e: errors.append(e))
-        assert gone not in old.configuration.voters  # counts from the moment it is appended
+        assert gone not in old.configuration.voters  # takes effect on append
         await group.wait(lambda: errors)
         assert isinstance(errors[0], LeadershipLostError)
         await group.put(b"by the others")
@@ -275,8 +275,8 @@ def test_an_uncommitted_change_is_taken_back_with_its_entry() -> None:
 
 
 @pytest.mark.parametrize("what", ["add", "remove"])
-def test_a_change_without_a_majority_is_told_to_nobody(what: str) -> None:
-    """The next leader knows nothing of it, and gives its incarnation to somebody else."""
+def test_an_uncommitted_change_is_not_reported(what: str) -> None:
+    """The next leader may lack the change and assign its incarnation to another replica."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -305,8 +305,8 @@ def test_a_change_without_a_majority_is_told_to_nobody(what: str) -> None:
     run_virtual(main())
 
 
-def test_a_leader_that_was_replaced_unnoticed_does_not_say_who_belongs() -> None:
-    """Whoever believed it would take a replica for removed, or for somebody it is no more."""
+def test_a_stale_leader_does_not_report_the_membership() -> None:
+    """A stale response could show a replica as removed, or with an old incarnation."""
 
     async def main() -> None:
         group = RaftGroup(5)
@@ -320,7 +320,7 @@ def test_a_leader_that_was_replaced_unnoticed_does_not_say_who_belongs() -> None
         await change(group, "remove", gone)
         assert old.is_serving
         assert old.committed_configuration.member(gone) is not None
-        # It goes on, and reads the question before it reads what the others have sent.
+        # The old leader resumes and handles the request before its peers' messages.
         asked = asyncio.create_task(old.changes.outcome())
         await asyncio.sleep(0)
         group.resume(old.replica_id)
@@ -331,8 +331,8 @@ def test_a_leader_that_was_replaced_unnoticed_does_not_say_who_belongs() -> None
     run_virtual(main())
 
 
-def test_edited_names_let_no_second_majority_form() -> None:
-    """Three replicas that count three, and three that count five, share none when cut apart."""
+def test_edited_replica_names_cannot_create_a_second_majority() -> None:
+    """Majorities of a three-member and a five-member configuration need not overlap."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -346,7 +346,7 @@ def test_edited_names_let_no_second_majority_form() -> None:
         group.joining[edited] = five
         with pytest.raises(StoreError, match="put the names back"):
             await group.start([edited])
-        group.wipe(edited)  # nor does it help to take what it knew from it
+        group.wipe(edited)  # wiping the replica does not bypass the check
         for name in ("r3", "r4"):
             group.prepare(name, five)
         others = [edited, "r3", "r4"]
@@ -384,7 +384,7 @@ def test_the_configuration_survives_restarts_and_loss_of_power() -> None:
     run_virtual(main())
 
 
-def test_a_configuration_travels_with_a_snapshot() -> None:
+def test_a_snapshot_carries_the_configuration() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)
         await group.start()
@@ -411,7 +411,7 @@ def test_a_configuration_travels_with_a_snapshot() -> None:
         group.crash(behind)
         await group.start([behind])
         assert group.nodes[behind].configuration.voters == leader.configuration.voters
-        # A new one starts from a snapshot too.
+        # A new replica also starts from a snapshot.
         await add(group, "r4")
         await voter(group, "r4")
         assert group.snapshots["r4"].installed == 1
@@ -421,7 +421,7 @@ def test_a_configuration_travels_with_a_snapshot() -> None:
     run_virtual(main())
 
 
-def test_an_uncommitted_change_is_taken_back_when_a_snapshot_replaces_its_entry() -> None:
+def test_installing_a_snapshot_rolls_back_an_uncommitted_change() -> None:
     async def main() -> None:
         group = RaftGroup(3, with_snapshots=True)
         await group.start()
@@ -440,7 +440,7 @@ def test_an_uncommitted_change_is_taken_back_when_a_snapshot_replaces_its_entry(
         group.network.heal()
         await group.converged()
         assert group.snapshots[old.replica_id].installed == 1
-        assert not group.fatal  # nobody was told that it was removed
+        assert not group.fatal  # no replica was notified of a removal
         assert all(node.configuration == group.bootstrap for node in group.nodes.values())
         group.crash(old.replica_id)
         await group.start([old.replica_id])
@@ -450,7 +450,7 @@ def test_an_uncommitted_change_is_taken_back_when_a_snapshot_replaces_its_entry(
     run_virtual(main())
 
 
-def test_a_rebuilt_replica_is_somebody_else_and_whole() -> None:
+def test_a_rebuilt_replica_rejoins_as_a_new_incarnation() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -460,7 +460,7 @@ def test_a_rebuilt_replica_is_somebody_else_and_whole() -> None:
         lost = follower_of(group, leader)
         group.crash(lost)
         group.wipe(lost)
-        # Under its old name it is refused.
+        # The wiped replica is rejected under its old incarnation.
         await group.start([lost])
         await group.wait(lambda: lost in group.fatal)
         assert isinstance(group.fatal.pop(lost), ReplicaReplacedError)
@@ -482,8 +482,8 @@ def test_a_rebuilt_replica_is_somebody_else_and_whole() -> None:
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_one_that_is_too_far_behind_hears_a_leader_that_it_cannot_know(is_new: bool) -> None:
-    """Found by the simulation (seed 1033): it refused the only one that could tell it more."""
+def test_a_lagging_replica_accepts_a_leader_it_does_not_know_yet(is_new: bool) -> None:
+    """Only that leader can send the newer configuration (simulation seed 1033)."""
 
     async def main() -> None:
         group = RaftGroup(5)
@@ -514,7 +514,7 @@ def test_one_that_is_too_far_behind_hears_a_leader_that_it_cannot_know(is_new: b
 
 
 def meet_the_rebuilt(replica: OurReplica) -> None:
-    """The other two of three left the group and came back; only this replica does not know."""
+    """Admit new incarnations of both peers, which the replica's configuration lacks."""
     for incarnation, name in enumerate(("b", "c"), start=1):
         peer = Identity(name, incarnation, f"new-{name}", f"{name}:2")
         assert replica.membership.admit(peer)
@@ -522,8 +522,8 @@ def meet_the_rebuilt(replica: OurReplica) -> None:
         replica.engine.peer_up(name)
 
 
-def test_who_lives_anew_still_counts_where_that_is_not_known_yet() -> None:
-    """Else a replica that is far behind would be a majority of itself, and lead alone."""
+def test_rebuilt_peers_still_count_towards_the_quorum_size() -> None:
+    """Otherwise a lagging replica would form a majority alone and elect itself."""
     replica = OurReplica()
     meet_the_rebuilt(replica)
     for _ in range(20):
@@ -533,7 +533,7 @@ def test_who_lives_anew_still_counts_where_that_is_not_known_yet() -> None:
     assert replica.engine.current_term == 0
 
 
-def test_a_leader_counts_who_lives_anew_as_before() -> None:
+def test_a_leader_cannot_commit_alone_after_its_peers_are_rebuilt() -> None:
     replica = OurReplica()
     replica.lead()
     replica.reply("b", replica.memory_log.last_index + 1, success=True)
@@ -548,7 +548,7 @@ def test_a_leader_counts_who_lives_anew_as_before() -> None:
     assert replica.engine.role == FOLLOWER
 
 
-def test_a_connection_of_somebody_who_is_no_member_changes_nothing() -> None:
+def test_a_connection_from_a_non_member_is_ignored() -> None:
     replica = OurReplica()
     replica.lead()
     replica.engine.peer_up("stranger")
@@ -556,7 +556,7 @@ def test_a_connection_of_somebody_who_is_no_member_changes_nothing() -> None:
     assert replica.engine.connected_voters(replica.membership.current) == 3
 
 
-def test_who_does_not_vote_does_not_stand_for_election_either() -> None:
+def test_a_non_voter_does_not_start_elections() -> None:
     replica = OurReplica()
     replica.membership.append(Configuration(members=group_of("b", "c").members).placed(1, 0))
     replica.engine.peers_changed()
@@ -566,8 +566,8 @@ def test_who_does_not_vote_does_not_stand_for_election_either() -> None:
     assert replica.engine.current_term == 0
 
 
-def test_a_single_voter_goes_on_while_more_is_being_written() -> None:
-    """Its disk is always a little behind; what it has is committed nevertheless."""
+def test_a_single_voter_commits_while_writes_continue() -> None:
+    """The durable prefix commits even though syncs always lag behind writes."""
     replica = OurReplica(())
     replica.clock.advance(5.0)
     replica.tick()
@@ -589,7 +589,7 @@ def test_a_single_voter_goes_on_while_more_is_being_written() -> None:
         assert replica.memory_log.durable_index < replica.memory_log.last_index
 
 
-def test_a_change_taken_back_does_not_count_even_if_that_cannot_be_stored() -> None:
+def test_a_rollback_takes_effect_even_if_it_cannot_be_persisted() -> None:
     replica = OurReplica()
     changed = replica.engine.configuration().without("c")
     replica.append("b", 1, (1, 0), [(2, 1, encode_entry(changed))])
@@ -603,25 +603,26 @@ def test_a_change_taken_back_does_not_count_even_if_that_cannot_be_stored() -> N
     replica.append("c", 2, (1, 0), [(2, 2, b"\x10x")])
     assert replica.engine.configuration().voters == ("a", "b", "c")
     assert replica.engine.voter_ids() == ["b", "c"]
-    # Nothing takes the place of what the disk still has a change for: a start must be able to tell.
+    # The index stays empty while the disk still has its change, so a restart can detect the
+    # rollback.
     replica.append("c", 2, (1, 0), [(2, 2, b"\x10x")])
     assert replica.log() == [(1, 0)]
     replica.memory_log.save_members = save  # type: ignore[method-assign]
     replica.append("c", 2, (1, 0), [(2, 2, b"\x10x")])
     assert replica.log()[-1] == (2, 2)
     assert reopened(replica).is_settled
-    # Also when what stood there has been dropped at the front, and cannot tell any more.
+    # The rollback also holds after the entry at that index has been compacted away.
     replica.memory_log.first_index, replica.memory_log.entries = 3, []
     assert reopened(replica).current.voters == ("a", "b", "c")
 
 
 def reopened(replica: OurReplica) -> Membership:
-    """Returns what a start would find."""
+    """Return the membership that a restart would load."""
     return Membership(replica.memory_log, "a", group_of("a", "b", "c"), directory_id="not used")
 
 
 @pytest.mark.parametrize("error", [DiskFullError("full (test)"), DiskFailureError("EIO (test)")])
-def test_nobody_leads_or_goes_on_by_members_that_its_disk_does_not_have(error: StoreError) -> None:
+def test_a_replica_with_unpersisted_membership_does_not_lead(error: StoreError) -> None:
     replica = OurReplica()
     changed = replica.engine.configuration().without("c")
     replica.append("b", 1, (1, 0), [(2, 1, encode_entry(changed))])
@@ -641,7 +642,7 @@ def test_nobody_leads_or_goes_on_by_members_that_its_disk_does_not_have(error: S
 
 
 class CountsByTheOldConfiguration(Engine):
-    """What must not be: a change of the group does not change who counts."""
+    """Faulty engine that keeps the old voter set after a membership change."""
 
     def _members_changed(self) -> None:
         before = set(self.other_voters)
@@ -652,7 +653,7 @@ class CountsByTheOldConfiguration(Engine):
 
 @pytest.mark.parametrize("engine_class", [Engine, CountsByTheOldConfiguration])
 def test_two_of_four_are_not_enough(engine_class: type[Engine]) -> None:
-    """The planted fault shows: a learner that was promoted does not count towards the majority."""
+    """The faulty engine ignores the promoted learner and commits with two of four voters."""
 
     async def main() -> None:
         group = RaftGroup(3, engine_class=engine_class)

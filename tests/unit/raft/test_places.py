@@ -1,4 +1,4 @@
-"""Where replicas are looked for, and when the leader writes down that one has moved."""
+"""Raft peer addresses: the dial order, and when the leader records that a replica moved."""
 
 import pytest
 
@@ -30,7 +30,7 @@ NAMES = {"a", "b", "c"}
 KNOWN = group(member("a"), member("b"), member("c"))
 
 
-def test_the_configuration_goes_first_then_the_replicas_word_then_the_file():
+def test_dial_order_is_configuration_then_advertised_then_file():
     places = Places("a", 0, group(member("a"), member("b", 3), member("c")))
     assert places.others(member("b")) == ("b3:10912",)
     assert places.hear(word("b", 2), NAMES)
@@ -40,7 +40,7 @@ def test_the_configuration_goes_first_then_the_replicas_word_then_the_file():
     assert places.others(member("c")) == ()
 
 
-def test_a_replica_has_moved_once_it_was_reached_where_it_says():
+def test_a_peer_has_moved_once_reached_at_its_advertised_address():
     places = Places("a", 0, KNOWN)
     places.hear(word("b", 2), NAMES)
     assert places.moved(KNOWN) is None
@@ -67,14 +67,14 @@ def test_this_replica_has_moved_once_a_peer_reached_it_there():
 
 
 @pytest.mark.parametrize("silent", [Identity("b", 0, "d"), Identity("b", 0, "d", "b2:10912")])
-def test_who_only_repeats_what_the_group_knew_says_nothing(silent):
+def test_a_hello_without_both_addresses_is_not_a_move(silent):
     places = Places("a", 0, KNOWN)
     assert not places.hear(silent, NAMES)
     places.reached("b", "b2:10912")
     assert places.moved(KNOWN) is None
 
 
-def test_the_word_of_an_earlier_life_does_not_count():
+def test_addresses_of_an_earlier_incarnation_are_ignored():
     places = Places("a", 0, KNOWN)
     places.hear(word("b", 1), NAMES)
     places.reached("b", "b1:10912")
@@ -84,7 +84,7 @@ def test_the_word_of_an_earlier_life_does_not_count():
     assert places.moved(group(member("a"), again)) is None
 
 
-def test_who_left_is_forgotten():
+def test_addresses_of_removed_replicas_are_dropped():
     places = Places("a", 0, KNOWN)
     for number in range(100):
         places.hear(word("b", 2)._replace(replica_id=f"x{number}"), {"a", f"x{number}"})

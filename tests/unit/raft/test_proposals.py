@@ -1,4 +1,4 @@
-"""Each proposal is answered once, whatever the callbacks of others do."""
+"""Raft proposals complete exactly once, even if other callbacks fail."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 class Listener:
-    """Writes down what it is told."""
+    """Listener that records leadership events."""
 
     def __init__(self) -> None:
         self.heard: list[str] = []
@@ -29,7 +29,7 @@ class Listener:
 
 
 class Answers:
-    """The answers to numbered proposals."""
+    """Results of numbered proposals."""
 
     def __init__(self, leader: RaftNode, count: int) -> None:
         self.got: dict[int, list[DLedgerError | None]] = {number: [] for number in range(count)}
@@ -39,13 +39,13 @@ class Answers:
             )
 
     def once(self) -> list[DLedgerError | None]:
-        """Returns the one answer of each."""
+        """Return the single result of each proposal."""
         assert all(len(answers) == 1 for answers in self.got.values()), self.got
         return [answers[0] for answers in self.got.values()]
 
 
-def test_a_callback_that_proposes_while_the_disk_breaks() -> None:
-    """Those behind it were told that the outcome is unknown, and then that they are stored."""
+def test_proposals_complete_once_if_the_disk_fails_in_a_callback() -> None:
+    """Later proposals must not report an unknown outcome and then success."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -77,8 +77,8 @@ def test_a_callback_that_proposes_while_the_disk_breaks() -> None:
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True], ids=["committed", "leadership lost"])
-def test_a_callback_that_raises_ends_the_replica_when_all_are_answered(is_cut_off: bool) -> None:
-    """It ended the tick, and with it all ticks: a replica that neither led nor followed."""
+def test_a_raising_callback_stops_the_replica_after_all_complete(is_cut_off: bool) -> None:
+    """The exception must not just end the ticks and leave the replica running but inert."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -105,8 +105,8 @@ def test_a_callback_that_raises_ends_the_replica_when_all_are_answered(is_cut_of
     run_virtual(main())
 
 
-def test_who_knows_the_result_hears_of_the_commit_before_the_apply() -> None:
-    """Not where something before it is yet to be applied: then he could not know it."""
+def test_the_commit_callback_runs_before_the_entry_is_applied() -> None:
+    """The callback is skipped behind an unapplied entry, which could change the result."""
 
     async def main() -> None:
         group = RaftGroup(3)
@@ -140,7 +140,7 @@ def test_who_knows_the_result_hears_of_the_commit_before_the_apply() -> None:
     run_virtual(main())
 
 
-def test_a_listener_that_raises_ends_the_replica() -> None:
+def test_a_raising_listener_stops_the_replica() -> None:
     class Bad(Listener):
         def on_serving(self, term: int) -> None:
             raise RuntimeError("listener (test)")

@@ -1,4 +1,4 @@
-"""What a leader concludes from answers, and what that costs."""
+"""Raft quorum: commit index calculation, its cost, and behaviour without a majority."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.virtual_loop import run_virtual
 
 
 def new_leader(uncommitted: int, peers: tuple[str, ...] = ("b", "c")) -> OurReplica:
-    """A replica that leads after a restart of all: it knows of no commit."""
+    """Return a leader that knows of no commit, as after a restart of the whole group."""
     replica = OurReplica(peers)
     entries = [(index, 1, b"\x10x") for index in range(2, uncommitted + 2)]
     replica.append("b", 1, (1, 0), entries)
@@ -25,14 +25,14 @@ def new_leader(uncommitted: int, peers: tuple[str, ...] = ("b", "c")) -> OurRepl
 
 
 def calls(work: object) -> int:
-    """How many calls something makes, in Python or C."""
+    """Count the Python and C calls that `work` makes."""
     count = 0
 
     def note(_frame: object, event: str, _argument: object) -> None:
         nonlocal count
         count += event in ("call", "c_call")
 
-    gc.disable()  # finalizers of other tests are no calls of this one
+    gc.disable()  # do not count finalizers left by other tests
     sys.setprofile(note)
     try:
         work()  # type: ignore[operator]
@@ -42,11 +42,11 @@ def calls(work: object) -> int:
     return count
 
 
-def test_a_tick_costs_the_same_however_much_is_not_committed() -> None:
+def test_tick_cost_is_independent_of_the_uncommitted_backlog() -> None:
     costs = []
     for uncommitted in (10, 2000):
         replica = new_leader(uncommitted)
-        replica.reply("b", uncommitted + 2, success=True)  # all but the first of the own term
+        replica.reply("b", uncommitted + 2, success=True)  # all but the new term's entry
         costs.append(calls(replica.tick))
         assert replica.engine.commit_index == 1
         replica.reply("b", uncommitted + 3, success=True)
@@ -57,7 +57,7 @@ def test_a_tick_costs_the_same_however_much_is_not_committed() -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
-def test_committed_is_what_a_majority_has(size: int) -> None:
+def test_commit_index_is_the_highest_index_on_a_majority(size: int) -> None:
     peers = ("b", "c", "d", "e")[: size - 1]
     for confirmed in combinations_with_replacement((3, 4, 5), size - 1):
         replica = new_leader(0, peers)
@@ -71,13 +71,13 @@ def test_committed_is_what_a_majority_has(size: int) -> None:
         assert replica.engine.commit_index == max(agreed)
 
 
-def test_losing_the_majority_is_a_warning_and_its_return_an_information(
+def test_quorum_loss_logs_a_warning_and_recovery_logs_info(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
-        for _ in range(2):  # a change of leader is nothing to warn of
+        for _ in range(2):  # a leader change logs no warning
             leader = await group.serving_leader()
             await asyncio.sleep(1)
             group.crash(leader.replica_id)
@@ -107,7 +107,7 @@ def test_losing_the_majority_is_a_warning_and_its_return_an_information(
         run_virtual(main())
 
 
-def test_who_can_reach_nobody_has_little_to_do() -> None:
+def test_a_replica_without_reachable_peers_ticks_rarely() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -125,7 +125,7 @@ def test_who_can_reach_nobody_has_little_to_do() -> None:
 
         node._tick = count  # type: ignore[method-assign]
         await asyncio.sleep(10)
-        assert ticks <= 110  # looks at its timers; it was 5,000
+        assert ticks <= 110  # timer checks only, no busy loop
         await group.start(["r1"])
         await group.serving_leader(1.0)
         await group.stop()

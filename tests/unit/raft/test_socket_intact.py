@@ -1,4 +1,4 @@
-"""Importing the Raft library must not change what other modules use."""
+"""Importing the Raft library must leave the `socket` module intact."""
 
 from __future__ import annotations
 

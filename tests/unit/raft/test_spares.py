@@ -1,4 +1,4 @@
-"""Followers that a commit does not need get entries later, and at once when they are needed."""
+"""Deferred replication: followers outside the quorum get entries late, unless needed."""
 
 import asyncio
 from collections import Counter
@@ -16,7 +16,7 @@ PATIENCE_S = CONFIG.spare_patience_ms / 1000
 
 
 async def busy_group(size=3, *, delay_s=0.0002, **settings):
-    """Returns a group that has just committed 100 entries, its leader, and appends by follower."""
+    """Commit 100 entries and return the group, its leader and the appends per follower."""
     group = RaftGroup(size, delay_s=delay_s, sync_delay_s=0.0002, config=RaftConfig(**settings))
     await group.start()
     await group.put(b"first")
@@ -37,14 +37,14 @@ async def busy_group(size=3, *, delay_s=0.0002, **settings):
 
 
 def holders(group, leader):
-    """Returns the followers that have the whole log."""
+    """Return the followers that have the whole log."""
     last = group.logs[leader.replica_id].last_index
     others = [name for name in group.ids if name != leader.replica_id]
     return [name for name in others if group.logs[name].last_index == last]
 
 
 @pytest.mark.parametrize(("size", "needed"), [(3, 1), (5, 2)])
-def test_only_a_majority_gets_each_entry_by_itself_and_all_get_all(size, needed):
+def test_followers_outside_the_quorum_get_entries_in_batches(size, needed):
     async def main():
         group, leader, appends = await busy_group(size)
         assert 100 * needed <= appends.total() < 100 * needed + 10 * (size - 1 - needed)
@@ -56,7 +56,7 @@ def test_only_a_majority_gets_each_entry_by_itself_and_all_get_all(size, needed)
     run_virtual(main())
 
 
-def test_a_spare_follower_is_not_far_behind_while_entries_keep_coming():
+def test_a_deferred_follower_has_bounded_lag_under_load():
     async def main():
         group, leader, _ = await busy_group(heartbeat_ms=99)
         proposed_at = {}
@@ -72,7 +72,7 @@ def test_a_spare_follower_is_not_far_behind_while_entries_keep_coming():
 
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("fault", ["pause", "crash"])
-def test_a_follower_that_stands_still_delays_one_commit_by_the_patience(size, fault):
+def test_a_stalled_follower_delays_one_commit_by_the_grace_period(size, fault):
     async def main():
         group, leader, _ = await busy_group(size)
         getattr(group, fault)(holders(group, leader)[0])
@@ -89,7 +89,7 @@ def test_a_follower_that_stands_still_delays_one_commit_by_the_patience(size, fa
 
 
 @pytest.mark.parametrize("settings", [{"spare_delay_ms": 0}, {"delay_s": 0.01}])
-def test_nobody_is_spare_if_that_is_switched_off_or_commits_are_slow(settings):
+def test_no_follower_is_deferred_if_disabled_or_commits_are_slow(settings):
     async def main():
         group, _, appends = await busy_group(**settings)
         assert list(appends.values()) == [100, 100]
@@ -98,7 +98,7 @@ def test_nobody_is_spare_if_that_is_switched_off_or_commits_are_slow(settings):
     run_virtual(main())
 
 
-def test_large_entries_go_to_all_at_once():
+def test_large_entries_are_not_deferred():
     async def main():
         group, leader, _ = await busy_group()
         await leader.submit(b"\x10" * HELD_BYTES_MAX)
@@ -109,12 +109,12 @@ def test_large_entries_go_to_all_at_once():
     run_virtual(main())
 
 
-def test_a_leader_hears_in_time_that_the_disks_of_all_followers_are_nearly_full(monkeypatch):
+def test_nearly_full_disks_of_deferred_followers_are_reported_promptly(monkeypatch):
     async def main():
         group, leader, _ = await busy_group(spare_delay_ms=1000)
         followers = [name for name in group.ids if name != leader.replica_id]
         for name in followers:
-            monkeypatch.setattr(group.logs[name], "reserve", lambda _size: None)  # it still fits
+            monkeypatch.setattr(group.logs[name], "reserve", lambda _size: None)  # entry still fits
             group.logs[name].full = True
         await leader.submit(b"\x10")
         await asyncio.sleep(0.001)
@@ -124,7 +124,7 @@ def test_a_leader_hears_in_time_that_the_disks_of_all_followers_are_nearly_full(
     run_virtual(main())
 
 
-def test_what_was_acknowledged_outlives_its_leader_though_a_spare_follower_lacks_it():
+def test_acked_entries_survive_failover_with_a_deferred_follower():
     async def main():
         group, leader, _ = await busy_group()
         [holder] = holders(group, leader)
@@ -138,7 +138,7 @@ def test_what_was_acknowledged_outlives_its_leader_though_a_spare_follower_lacks
     run_virtual(main())
 
 
-def test_a_spare_follower_takes_over_without_waiting_for_its_entries():
+def test_transfer_to_a_deferred_follower_is_not_delayed():
     async def main():
         group, leader, _ = await busy_group()
         [spare] = set(group.ids) - {leader.replica_id, *holders(group, leader)}
@@ -150,6 +150,6 @@ def test_a_spare_follower_takes_over_without_waiting_for_its_entries():
     run_virtual(main())
 
 
-def test_the_delay_is_not_negative():
+def test_a_negative_delay_is_rejected():
     with pytest.raises(ConfigError, match="spare_delay_ms"):
         RaftConfig(spare_delay_ms=-1)

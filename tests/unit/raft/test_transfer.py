@@ -1,4 +1,4 @@
-"""Handing the leadership over, on virtual time."""
+"""Raft leadership transfer, on virtual time."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_the_named_follower_leads_at_once_and_nothing_is_lost(size: int) -> None
             old.propose(b"\x10%d" % number, lambda _r, error: outcomes.append(error))
         started = group.loop.time()
         assert await old.transfer_leadership(target) == target
-        # What was under way is committed before the office changes: nobody is left in doubt.
+        # In-flight proposals commit before the transfer, so no outcome is unknown.
         assert outcomes == [None] * 30
         assert not old.is_serving
         new = await group.serving_leader()
@@ -46,7 +46,7 @@ def test_the_named_follower_leads_at_once_and_nothing_is_lost(size: int) -> None
     run_virtual(main())
 
 
-def test_without_a_name_a_follower_that_is_ready_takes_over() -> None:
+def test_without_a_target_an_up_to_date_follower_takes_over() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -61,7 +61,7 @@ def test_without_a_name_a_follower_that_is_ready_takes_over() -> None:
     run_virtual(main())
 
 
-def test_a_leader_whose_target_is_away_goes_on() -> None:
+def test_the_leader_keeps_serving_if_the_target_is_unreachable() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -79,7 +79,7 @@ def test_a_leader_whose_target_is_away_goes_on() -> None:
     run_virtual(main())
 
 
-def test_proposals_are_refused_definitely_while_handing_over() -> None:
+def test_proposals_are_rejected_definitely_during_a_transfer() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()
@@ -101,7 +101,7 @@ def test_proposals_are_refused_definitely_while_handing_over() -> None:
     run_virtual(main())
 
 
-def test_who_may_be_asked() -> None:
+def test_a_transfer_requires_the_leader_and_a_known_target() -> None:
     async def main() -> None:
         group = RaftGroup(3)
         await group.start()

@@ -1,4 +1,4 @@
-"""The TCP transport over real sockets: hello, strangers, garbage, replacement, limits."""
+"""Raft TCP transport on real sockets: handshake, bad input, reconnection and limits."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def transport(me: str, ports: dict[str, int], **changes: Any) -> TcpTransport:
         "listen_host": "127.0.0.1",
         "listen_port": ports[me],
         "retry_max_s": 0.05,
-        # Both sides are this process: when it stands still, neither must take the other for gone.
+        # Both ends run in this process; a process pause must not time out either end.
         "connect_timeout_s": DEADLINE_S,
         "user_timeout_ms": int(DEADLINE_S * 1000),
     }
@@ -93,7 +93,7 @@ def transport(me: str, ports: dict[str, int], **changes: Any) -> TcpTransport:
 async def begin(
     one: TcpTransport, receiver: Receiver, me: str, ports: dict[str, int], incarnation: int = 0
 ) -> None:
-    """Starts a transport among the peers of `ports`."""
+    """Start a transport with the other replicas in `ports` as its peers."""
     receiver.identity = Identity(me, incarnation, f"directory-{me}")
     receiver.known = dict.fromkeys(ports, (0, ""))
     peers = {peer: PeerPlace(0, f"127.0.0.1:{port}") for peer, port in ports.items() if peer != me}
@@ -128,7 +128,9 @@ def test_messages_arrive_in_order_with_their_records() -> None:
     [{"cluster_name": "other"}, {"group_name": "other"}, {"replica_id": "z"}],
     ids=["cluster", "group", "replica"],
 )
-def test_strangers_are_refused(change: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+def test_peers_with_a_foreign_identity_are_rejected(
+    change: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a = transport("a", ports)
@@ -185,7 +187,7 @@ def test_garbage_closes_only_that_connection(
 @pytest.mark.parametrize(
     "answer", [b"x" * 5000, b"HTTP/1.1 400 Bad Request\r\n", b"\xff\n", b""], ids=repr
 )
-def test_whatever_answers_at_a_peers_address_the_peer_is_found_later(answer: bytes) -> None:
+def test_dialling_continues_after_an_invalid_handshake_response(answer: bytes) -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         answered = asyncio.Event()
@@ -199,7 +201,7 @@ def test_whatever_answers_at_a_peers_address_the_peer_is_found_later(answer: byt
         server = await asyncio.start_server(other, "127.0.0.1", ports["b"])
         a, at_a = transport("a", ports), Receiver()
         await begin(a, at_a, "a", ports)
-        for _ in range(3):  # so it has come back from the first
+        for _ in range(3):  # proves that the dialler retries
             answered.clear()
             await asyncio.wait_for(answered.wait(), DEADLINE_S)
         server.close()
@@ -213,7 +215,7 @@ def test_whatever_answers_at_a_peers_address_the_peer_is_found_later(answer: byt
     asyncio.run(main())
 
 
-def test_an_address_that_is_none_is_named_and_tried_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_invalid_address_is_logged_and_retried(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a, at_a = transport("a", ports), Receiver()
@@ -264,7 +266,7 @@ def test_a_newer_connection_replaces_the_older() -> None:
     asyncio.run(main())
 
 
-def test_a_peer_that_does_not_read_is_bounded() -> None:
+def test_the_send_buffer_is_bounded_if_the_peer_does_not_read() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         finished = asyncio.Event()
@@ -297,7 +299,7 @@ def test_a_peer_that_does_not_read_is_bounded() -> None:
     asyncio.run(main())
 
 
-def test_lengths_are_checked_before_anything_is_taken() -> None:
+def test_frame_lengths_are_checked_before_buffering() -> None:
     with pytest.raises(FrameTooLargeError):
         MessageDecoder().receive_data(b"\x7f\xff\xff\xff\x00\x01")
     with pytest.raises(RemoteProtocolError):
@@ -305,7 +307,7 @@ def test_lengths_are_checked_before_anything_is_taken() -> None:
 
 
 @pytest.mark.parametrize("field", ["term", "commit_index", "prevLogIdx", "session"])
-def test_missing_or_mistyped_fields_are_refused(field: str) -> None:
+def test_missing_or_mistyped_fields_are_rejected(field: str) -> None:
     for bad in ({}, {field: "1"}, {field: True}, {field: None}):
         message = {key: value for key, value in HEARTBEAT.items() if key != field} | bad
         header = msgspec.msgpack.encode(message)
@@ -337,7 +339,7 @@ async def ended(reader: asyncio.StreamReader) -> bool:
         return True
 
 
-def test_who_does_not_say_hello_is_sent_away() -> None:
+def test_a_connection_without_a_hello_times_out() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a = transport("a", ports, connect_timeout_s=0.3)
@@ -364,7 +366,7 @@ def test_who_does_not_say_hello_is_sent_away() -> None:
     asyncio.run(main())
 
 
-def test_many_silent_strangers_cost_the_oldest_its_place() -> None:
+def test_too_many_pending_connections_evict_the_oldest() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a = transport("a", ports, connect_timeout_s=60.0, strangers_max=8)
@@ -386,20 +388,20 @@ def test_many_silent_strangers_cost_the_oldest_its_place() -> None:
     asyncio.run(main())
 
 
-def test_who_was_removed_or_lost_its_data_is_told_so() -> None:
+def test_a_removed_or_wiped_replica_is_notified() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a, b = transport("a", ports), transport("b", ports)
         at_a, at_b = Receiver(), Receiver()
         await begin(a, at_a, "a", ports)
-        at_a.known["b"] = (1, "")  # its first life is over
+        at_a.known["b"] = (1, "")  # incarnation 0 was removed
         await begin(b, at_b, "b", ports)
         await until(lambda: at_b.refusals)
         assert isinstance(at_b.refusals[0][1], ReplicaRemovedError)
         at_a.known["b"] = (0, "another directory")
         await until(lambda: isinstance(at_b.refusals[-1][1], ReplicaReplacedError))
         assert "lost its data" in str(at_b.refusals[-1][1])
-        # Neither side takes the other for its peer, whoever dialled.
+        # The connection is rejected in both directions.
         assert not at_a.up
         assert not at_b.up
         await a.stop()
@@ -408,7 +410,7 @@ def test_who_was_removed_or_lost_its_data_is_told_so() -> None:
     asyncio.run(main())
 
 
-def test_another_life_of_a_peer_is_not_the_one_that_was_dialled() -> None:
+def test_a_peer_with_an_unexpected_incarnation_is_rejected() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a, b = transport("a", ports), transport("b", ports)
@@ -426,7 +428,7 @@ def test_another_life_of_a_peer_is_not_the_one_that_was_dialled() -> None:
     asyncio.run(main())
 
 
-def test_peers_come_and_go() -> None:
+def test_peers_can_be_removed_and_added_again() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a, b = transport("a", ports), transport("b", ports)
@@ -448,7 +450,7 @@ def test_peers_come_and_go() -> None:
     asyncio.run(main())
 
 
-def test_a_peer_with_another_address_is_down_until_it_is_reached_there() -> None:
+def test_a_moved_peer_is_down_until_reached_at_its_new_address() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a, b = transport("a", ports), transport("b", ports)
@@ -474,7 +476,7 @@ def test_a_peer_with_another_address_is_down_until_it_is_reached_there() -> None
     asyncio.run(main())
 
 
-def test_a_peer_is_looked_for_elsewhere_and_stays_connected_once_that_is_known() -> None:
+def test_a_connection_to_a_fallback_address_survives_peer_updates() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a, b = transport("a", ports), transport("b", ports)
@@ -486,8 +488,8 @@ def test_a_peer_is_looked_for_elsewhere_and_stays_connected_once_that_is_known()
         await begin(b, at_b, "b", ports)
         await until(lambda: at_a.up and at_b.up)
         assert ("b", there) in at_a.reached
-        await until(lambda: ("b", there) in at_b.reached)  # it is told where it was found
-        a.set_peers({"b": PeerPlace(0, gone, (there,))})  # something else has changed
+        await until(lambda: ("b", there) in at_b.reached)  # b learns its working address
+        a.set_peers({"b": PeerPlace(0, gone, (there,))})  # unrelated change
         assert a.send("b", HEARTBEAT)
         a.set_peers({"b": PeerPlace(0, there)})
         assert a.send("b", HEARTBEAT)
@@ -498,7 +500,7 @@ def test_a_peer_is_looked_for_elsewhere_and_stays_connected_once_that_is_known()
     asyncio.run(main())
 
 
-def test_a_peer_whose_address_changes_while_it_is_being_admitted_is_not_left_for_up() -> None:
+def test_a_peer_that_moves_during_admission_is_reported_down() -> None:
     async def main() -> None:
         ports = {"a": free_port(), "b": free_port()}
         a, b = transport("a", ports), transport("b", ports)

@@ -1,4 +1,4 @@
-"""The mark that says whether the LMDB state survived: its bytes, and when it is trusted."""
+"""Clean-shutdown marker of the LMDB state: its format, and when the state is trusted."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_bytes_are_golden() -> None:
 
 
 @pytest.mark.parametrize("mark", [CleanMark("x", clean=True), CleanMark("", clean=False)])
-def test_what_is_written_is_read(tmp_path: Path, mark: CleanMark) -> None:
+def test_the_marker_round_trips(tmp_path: Path, mark: CleanMark) -> None:
     path = tmp_path / "state.mark"
     assert read_mark(path) is None
     write_mark(path, mark)
@@ -36,7 +36,7 @@ def test_what_is_written_is_read(tmp_path: Path, mark: CleanMark) -> None:
 
 
 @pytest.mark.parametrize("at", range(len(GOLDEN)))
-def test_any_flipped_bit_and_any_torn_end_is_noticed(at: int) -> None:
+def test_bit_flips_and_truncation_are_detected(at: int) -> None:
     flipped = bytearray(GOLDEN)
     flipped[at] ^= 1
     assert decode_mark(bytes(flipped)) is None
@@ -52,13 +52,15 @@ def test_any_flipped_bit_and_any_torn_end_is_noticed(at: int) -> None:
         pytest.param(CleanMark("", clean=False), "", False, id="boot unknown"),
     ],
 )
-def test_trust(mark: CleanMark, boot_id: str, trusted: bool) -> None:
+def test_state_is_trusted_after_a_clean_stop_or_in_the_same_boot(
+    mark: CleanMark, boot_id: str, trusted: bool
+) -> None:
     assert mark.trusts(boot_id) is trusted
 
 
 @pytest.fixture
 def sysfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A sysfs in which `tmp_path` is on the block device `sda`."""
+    """Create a fake sysfs in which `tmp_path` is on the block device `sda`."""
     root, device = tmp_path / "sys", tmp_path.stat().st_dev
     (root / "dev/block").mkdir(parents=True)
     (root / f"dev/block/{os.major(device)}:{os.minor(device)}").symlink_to("../../devices/sda")

@@ -84,7 +84,7 @@ def test_empty_log(log: CommitLog) -> None:
     log.sync()
 
 
-def test_entries_come_back_across_many_segments_and_a_restart(
+def test_entries_are_read_across_segments_and_a_restart(
     log: CommitLog, tmp_path: Path, config: StoreConfig
 ) -> None:
     fill(log, 1, 150, term=1)
@@ -108,7 +108,7 @@ def test_entries_come_back_across_many_segments_and_a_restart(
     log.close()
 
 
-def test_the_body_lies_where_offset_end_said(log: CommitLog) -> None:
+def test_offset_end_predicts_the_position_of_the_next_body(log: CommitLog) -> None:
     for index in range(1, 201):
         at = log.offset_end + log.record_header_bytes
         body = body_of(index, 700 + index)
@@ -167,7 +167,7 @@ def test_a_follower_stores_the_same_bytes(tmp_path: Path, config: StoreConfig) -
 
 
 @pytest.mark.parametrize("damage", ["cut", "flip", "magic", "swap", "huge"])
-def test_decode_refuses_what_is_not_whole_and_consecutive(log: CommitLog, damage: str) -> None:
+def test_decode_rejects_damaged_or_out_of_order_records(log: CommitLog, damage: str) -> None:
     fill(log, 1, 4)
     data = bytearray(b"".join(log.read_records(1, 4 * (1000 + HEADER_BYTES))[0]))
     size = 1000 + HEADER_BYTES
@@ -186,7 +186,7 @@ def test_decode_refuses_what_is_not_whole_and_consecutive(log: CommitLog, damage
 
 
 @pytest.mark.parametrize("index", [1, 2, 60, 61, 62, 63, 64, 120, 150, 199, 200])
-def test_truncation_is_forgotten_for_good(
+def test_truncated_entries_never_reappear(
     log: CommitLog, tmp_path: Path, config: StoreConfig, index: int
 ) -> None:
     fill(log, 1, 100, term=1)
@@ -197,7 +197,7 @@ def test_truncation_is_forgotten_for_good(
     assert contents(log) == expected
     log = reopen(log, tmp_path, config)
     assert contents(log) == expected
-    fill(log, index, index + 5, term=3, size=1000)  # same sizes: old records would fit behind
+    fill(log, index, index + 5, term=3, size=1000)  # same sizes: stale records would line up
     expected += [(i, 3, body_of(i)) for i in range(index, index + 6)]
     assert contents(log) == expected
     assert log.last_term == 3
@@ -209,7 +209,7 @@ def test_truncation_is_forgotten_for_good(
     log.close()
 
 
-def test_after_a_truncation_the_log_goes_on_over_many_segments(log: CommitLog) -> None:
+def test_appends_after_a_truncation_span_many_segments(log: CommitLog) -> None:
     fill(log, 1, 200)
     log.truncate_from(30)
     fill(log, 30, 230, term=2, size=900)
@@ -226,7 +226,7 @@ def test_durable_index_follows_syncs(log: CommitLog) -> None:
     log.append(1, 1, b"a")
     log.append(2, 1, b"b")
     worker.run_pending()
-    assert (log.durable_index, seen) == (0, [])  # nobody asked
+    assert (log.durable_index, seen) == (0, [])  # no sync was requested
     log.request_sync()
     log.append(3, 1, b"c")
     worker.run_pending()
@@ -242,7 +242,7 @@ def test_durable_index_follows_syncs(log: CommitLog) -> None:
     assert (log.durable_index, seen[-1]) == (2, 2)
 
 
-def test_async_flush_announces_what_is_written(tmp_path: Path) -> None:
+def test_async_flush_reports_written_entries_as_durable(tmp_path: Path) -> None:
     config = StoreConfig(segment_bytes=64 * KIB, flush="async", disk_free_bytes_min=0)
     worker = ManualSyncWorker()
     log = CommitLog.open(tmp_path, config, sync_worker=worker)
@@ -297,11 +297,11 @@ def test_vote_survives(log: CommitLog, tmp_path: Path, config: StoreConfig) -> N
     log.close()
     (tmp_path / "vote").unlink()
     log = CommitLog.open(tmp_path, config)
-    assert (log.term, log.voted_for) == (9, None)  # never below what the log proves
+    assert (log.term, log.voted_for) == (9, None)  # never below the last entry's term
     log.close()
 
 
-def test_a_closed_log_refuses(log: CommitLog) -> None:
+def test_a_closed_log_rejects_writes(log: CommitLog) -> None:
     log.append(1, 1, b"a")
     log.close()
     log.close()
@@ -346,7 +346,7 @@ def test_one_process_at_a_time(log: CommitLog, tmp_path: Path) -> None:
     CommitLog.open(tmp_path, sync_worker=ManualSyncWorker()).close()
 
 
-def test_the_owner_of_a_directory_is_named_and_nobody_before(tmp_path: Path) -> None:
+def test_the_lock_error_names_the_current_owner(tmp_path: Path) -> None:
     (tmp_path / LOCK_NAME).write_text("4194304123\n")
     log = CommitLog.open(tmp_path, sync_worker=ManualSyncWorker())
     with pytest.raises(DataDirectoryLockedError, match=rf"\(pid {os.getpid()}\)"):
@@ -394,7 +394,7 @@ def test_group_commit_thread(tmp_path: Path, config: StoreConfig) -> None:
     log.close()
 
 
-def test_a_peer_sends_no_record_beyond_the_limit(log: CommitLog) -> None:
+def test_decode_rejects_an_oversized_record(log: CommitLog) -> None:
     fill(log, 1, 1)
     record = log.read(0, log.offset_end)
     assert len(decode_records(record, len(record))) == 1
@@ -402,7 +402,7 @@ def test_a_peer_sends_no_record_beyond_the_limit(log: CommitLog) -> None:
         decode_records(record, len(record) - 1)
 
 
-def test_of_a_replaced_log_nothing_is_read_any_more(log: CommitLog) -> None:
+def test_no_old_entry_is_readable_after_a_reset(log: CommitLog) -> None:
     fill(log, 1, 100)
     assert len(contents(log)) == 100
     log.reset_to(encode_record(60_000, 60, 5, b"first"))
@@ -411,7 +411,7 @@ def test_of_a_replaced_log_nothing_is_read_any_more(log: CommitLog) -> None:
     assert contents(log)[1:] == [(index, 6, body_of(index, 800)) for index in range(61, 91)]
 
 
-def test_who_reads_much_gives_memory_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_reads_release_mapped_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     released: list[int] = []
     release = segment.Segment.release_pages
 

@@ -1,4 +1,4 @@
-"""A copy of the state gives way to what is written meanwhile; nothing waits for it."""
+"""Copying the LMDB state never blocks writes: the copy is aborted instead."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.store.test_lmdb_env import MIB, count, opened, put
 
 
 class SlowDisk:
-    """Takes what a copy writes when it is read: as `open_file`, for the file of the copy."""
+    """Stand-in for `open_file` that sends the copy into a pipe, blocking it until read."""
 
     def __init__(self) -> None:
         self.reading, self.writing = os.pipe()
@@ -52,7 +52,7 @@ def copied(environment: LmdbEnvironment, path: Path) -> list[BaseException | Non
     return ended
 
 
-def test_writing_goes_on_when_the_room_beside_a_copy_is_used_up(
+def test_a_copy_is_aborted_when_writes_exhaust_the_map_headroom(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lmdb_env, "_COPY_ROOM_BYTES", 4 * MIB)
@@ -75,7 +75,7 @@ def test_writing_goes_on_when_the_room_beside_a_copy_is_used_up(
     with monkeypatch.context() as patch:
         patch.setattr(os, "dup2", then_take)
         while environment.map_bytes == room:
-            put(environment, 0, 500)  # the same again and again, which otherwise needs no more room
+            put(environment, 0, 500)  # overwrites use extra space only during a copy
     thread.join(DEADLINE_S)
     taking.join(DEADLINE_S)
     assert isinstance(outcome[0], CopyOvertakenError)
@@ -84,20 +84,20 @@ def test_writing_goes_on_when_the_room_beside_a_copy_is_used_up(
     environment.close()
 
 
-def test_a_copy_that_has_not_begun_never_does_once_it_gave_way(tmp_path: Path) -> None:
+def test_a_copy_aborted_before_it_starts_never_runs(tmp_path: Path) -> None:
     copy = StateCopy()
     assert copy.give_way()
     with pytest.raises(CopyOvertakenError):
         copy.write(tmp_path / "copy", lambda _file: pytest.fail("it begins"))
 
 
-def test_one_that_is_written_counts(tmp_path: Path) -> None:
+def test_a_finished_copy_does_not_block_writes(tmp_path: Path) -> None:
     copy = StateCopy()
     copy.write(tmp_path / "copy", lambda file: None)
     assert copy.give_way()
 
 
-def test_a_snapshot_that_had_to_give_way_is_made_with_more_room(tmp_path: Path) -> None:
+def test_an_aborted_snapshot_is_retried_with_a_larger_map(tmp_path: Path) -> None:
     async def run() -> None:
         store = StateStore.open(tmp_path / "state", map_bytes=MIB, boot_id=lambda: "b")
         snapshots = Snapshots(tmp_path / "snapshots")
@@ -106,7 +106,7 @@ def test_a_snapshot_that_had_to_give_way_is_made_with_more_room(tmp_path: Path) 
         def prepare(copy_to: Any) -> Any:
             attempts.append(store.statistics().map_bytes)
             if len(attempts) < 3:
-                store._environment._grow_map(attempts[-1] + 1)  # a write that needs it
+                store._environment._grow_map(attempts[-1] + 1)  # as a large write would
             return Snapshots.prepare(snapshots, copy_to)
 
         snapshots.prepare = prepare  # type: ignore[method-assign]
@@ -127,7 +127,7 @@ def test_a_snapshot_that_had_to_give_way_is_made_with_more_room(tmp_path: Path) 
     asyncio.run(run())
 
 
-def test_a_copy_that_fails_by_itself_fails(tmp_path: Path) -> None:
+def test_an_io_error_fails_the_copy_and_closes_its_file(tmp_path: Path) -> None:
     files: list[int] = []
 
     def fail(file: int) -> None:

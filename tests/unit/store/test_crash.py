@@ -1,7 +1,7 @@
-"""Crashes of the CommitLog on a simulated disk: nothing that was durable is ever lost.
+"""CommitLog crashes on a simulated disk: no durable entry is ever lost.
 
-Each test runs a script, stops it at a point, lets the disk lose power (or the process die), opens
-the log again and compares with a model of what had been written and synced.
+Each test interrupts a script with a power loss or a process crash, reopens the log, and compares it
+with a model of the written and synced entries.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ Entry = tuple[int, int, bytes]
 
 @dataclass
 class Model:
-    """What the log must hold after a crash."""
+    """Expected log contents after a crash."""
 
     entries: list[Entry] = field(default_factory=list)
-    durable: int = 0  # that many entries must survive
-    also: list[Entry] = field(default_factory=list)  # entries that a truncation was dropping
+    durable: int = 0  # number of entries that must survive
+    also: list[Entry] = field(default_factory=list)  # entries before an unfinished truncation
     votes: set[tuple[int, str | None]] = field(default_factory=lambda: {(0, None)})
 
 
 class Run:
-    """One life of a log, with its model."""
+    """An open log and its model, from one start to the next crash."""
 
     def __init__(self, fs: SimulatedFileSystem, model: Model) -> None:
         self.fs = fs
@@ -47,7 +47,7 @@ class Run:
         self.worker = ManualSyncWorker()
         self.log = CommitLog.open(DIRECTORY, CONFIG, fs, sync_worker=self.worker)
         self.log.subscribe_durable(self._on_durable)
-        # Opening makes everything durable that it has found.
+        # Opening syncs all recovered entries.
         model.durable = len(model.entries)
 
     def _on_durable(self, index: int) -> None:
@@ -126,7 +126,7 @@ def script(run: Run) -> None:
     run.append(2, 3_000, 3)
     run.sync()
     run.append(1, 100, 3)
-    run.truncate(4)  # back into the first one
+    run.truncate(4)  # back into the first segment
     run.append(4, 25_000, 4)
     run.sync()
     run.append(2, 300, 4)
@@ -136,7 +136,7 @@ def script(run: Run) -> None:
 def run_until_crash(
     fs: SimulatedFileSystem, model: Model, steps: Callable[[Run], None], crash_at: int
 ) -> bool:
-    """Returns whether the crash came; `fs` is to be asked for what is left of it."""
+    """Run `steps` and return whether they crashed; `fs` keeps the resulting disk state."""
 
     def on_call(operation: str, path: Path) -> None:
         if fs.calls >= crash_at:
@@ -171,7 +171,7 @@ def test_crash_before_each_call(mode: str) -> None:
             after = fs.power_loss(random) if mode == "power" else fs.process_death()
             log = open_after(after)
             check_survivors(model, log, all_written=mode == "process")
-            # Life goes on: what is written now must not meet remains of the former tail.
+            # New writes must not run into leftovers of the old tail.
             log.close()
             second = Run(after, model)
             second.append(3, 900, 9)
@@ -189,7 +189,7 @@ def test_crash_during_recovery() -> None:
         run_until_crash(fs, model, script, crash_at)
         left = fs.power_loss(random)
         for second_at in range(1, 40):
-            # The same remains again, as a copy: all is durable after a loss of power.
+            # Copy the disk state: after a power loss, all remaining data is durable.
             again = left.power_loss(random)
 
             def on_call(
@@ -229,7 +229,7 @@ def test_a_disk_that_ignores_syncs_is_caught() -> None:
     assert caught >= 10
 
 
-def test_the_last_unsynced_records_come_back_in_any_order() -> None:
+def test_unsynced_records_may_reach_the_disk_in_any_order() -> None:
     """A later record may survive where an earlier one is lost: a torn tail, not corruption."""
     random = Random(7)
     seen = set()
@@ -245,8 +245,8 @@ def test_the_last_unsynced_records_come_back_in_any_order() -> None:
     assert seen == {3, 4, 5, 6, 7, 8}
 
 
-def test_what_a_failed_sync_left_out_is_written_by_the_next_process() -> None:
-    """Linux takes the pages for clean after the error: another sync would succeed without them."""
+def test_the_next_process_rewrites_pages_of_a_failed_sync() -> None:
+    """Linux marks the pages clean after the error, so another sync would skip them."""
     random = Random(11)
     syncs = 0
 

@@ -1,4 +1,4 @@
-"""When clients have taken all descriptors: the log goes on, the rest waits, nothing has failed."""
+"""File descriptor exhaustion: the log uses its reserve, and other work fails retryably."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from store.state.state_store import StateStore
 
 @contextmanager
 def all_taken() -> Iterator[None]:
-    """Leaves nothing but what is kept back."""
+    """Use up all file descriptors except the reserved ones."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken = [os.open(os.devnull, os.O_RDONLY)]
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(map(int, os.listdir("/proc/self/fd"))), hard))
@@ -44,19 +44,19 @@ def all_taken() -> Iterator[None]:
 
 
 @pytest.fixture
-def _spare() -> Iterator[None]:
+def _reserved_descriptors() -> Iterator[None]:
     SPARE.keep(12)
     yield
     SPARE.keep(0)
 
 
-@pytest.mark.usefixtures("_spare")
-def test_the_log_goes_on(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("_reserved_descriptors")
+def test_the_log_keeps_working_on_reserved_descriptors(tmp_path: Path) -> None:
     config = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0, tail_cache_bytes=0)
     log = CommitLog.open(tmp_path, config, sync_worker=InlineSyncWorker())
     log.append(1, 1, bytes(1000))
     with all_taken():
-        for index in range(2, 200):  # new segments, synced names
+        for index in range(2, 200):  # creates segments and syncs the directory
             log.append(index, 1, bytes(1000))
             log.request_sync()
         log.save_vote(2, "a")
@@ -75,7 +75,7 @@ def test_a_snapshot_waits_for_a_descriptor(tmp_path: Path) -> None:
     store.close()
 
 
-def test_without_any_spare_one_a_new_segment_is_refused_and_nothing_has_failed(
+def test_without_a_reserve_a_segment_roll_fails_retryably(
     tmp_path: Path,
 ) -> None:
     config = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0)
@@ -87,7 +87,7 @@ def test_without_any_spare_one_a_new_segment_is_refused_and_nothing_has_failed(
     log.close()
 
 
-def test_a_server_may_have_as_many_files_as_it_may_at_all() -> None:
+def test_the_soft_descriptor_limit_is_raised_to_the_hard_limit() -> None:
     code = f"""
 import resource
 _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -1,4 +1,4 @@
-"""Full and failing disks: a definite refusal, or a full stop; never a wrong acknowledgement."""
+"""CommitLog on full and failing disks: it rejects writes or stops, but never falsely acks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CONFIG = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0)
 
 
 class FailingFileSystem(OsFileSystem):
-    """The real one, with an error to be met by one operation."""
+    """Real file system with injectable sync and write errors."""
 
     def __init__(self) -> None:
         self.fail_sync: int | None = None
@@ -55,7 +55,7 @@ def fill_up(log: CommitLog, size: int = 1000) -> None:
         log.append(log.last_index + 1, 1, bytes([log.last_index % 251]) * size)
 
 
-def test_a_full_disk_refuses_and_recovers() -> None:
+def test_a_full_disk_rejects_appends_and_recovers() -> None:
     fs = SimulatedFileSystem(capacity_bytes=300 * KIB)
     log = open_log(fs)
     with pytest.raises(DiskFullError) as caught:
@@ -63,7 +63,7 @@ def test_a_full_disk_refuses_and_recovers() -> None:
     assert caught.value.definite and caught.value.retryable
     last, end = log.last_index, log.offset_end
     assert last > 200
-    for _ in range(3):  # refused again and again, and nothing changes
+    for _ in range(3):  # repeated rejections change nothing
         with pytest.raises(DiskFullError):
             log.reserve(5000)
         with pytest.raises(DiskFullError):
@@ -85,19 +85,19 @@ def test_a_full_disk_refuses_and_recovers() -> None:
     assert (log.last_index, log.last_term, log.term) == (last + 6, 2, 3)
 
 
-def test_a_nearly_full_log_says_so_while_it_still_takes_something() -> None:
+def test_nearly_full_is_reported_while_appends_still_fit() -> None:
     fs = SimulatedFileSystem(capacity_bytes=300 * KIB)
     log = open_log(fs)
     while not log.is_nearly_full:
         log.append(log.last_index + 1, 1, bytes(1000))
     assert log.last_index > 200
-    for _ in range(6):  # what was on its way
+    for _ in range(6):  # entries already in flight
         log.append(log.last_index + 1, 1, bytes(1000))
     fs.capacity_bytes *= 2
     assert not log.is_nearly_full
 
 
-def test_a_disk_that_cannot_tell_its_room_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_free_space_check_stops_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     fs = SimulatedFileSystem(capacity_bytes=300 * KIB)
     log = open_log(fs)
 
@@ -124,7 +124,7 @@ def test_a_full_segment_is_synced_before_it_is_closed_and_never_after() -> None:
     log.append(1, 1, b"first")
     open_files = len(fs._open)
     log.request_sync()
-    while log.offset_end < CONFIG.segment_bytes:  # the thread is late
+    while log.offset_end < CONFIG.segment_bytes:  # the sync thread lags
         log.append(log.last_index + 1, 1, bytes(1000))
     worker.run_pending()
     log.request_sync()
@@ -134,7 +134,7 @@ def test_a_full_segment_is_synced_before_it_is_closed_and_never_after() -> None:
     log.close()
 
 
-def test_what_is_before_a_truncation_is_synced_by_it() -> None:
+def test_truncation_syncs_the_remaining_entries() -> None:
     fs = SimulatedFileSystem()
     log = open_log(fs)
     while log.offset_end < 3 * CONFIG.segment_bytes:
@@ -146,7 +146,7 @@ def test_what_is_before_a_truncation_is_synced_by_it() -> None:
         assert (after.last_index, after.durable_index) == (last, last)
 
 
-def test_a_log_that_replaced_another_survives_a_loss_of_power() -> None:
+def test_a_reset_log_survives_a_power_loss() -> None:
     fs = SimulatedFileSystem()
     log = open_log(fs)
     log.append(1, 1, b"old")
@@ -156,18 +156,18 @@ def test_a_log_that_replaced_another_survives_a_loss_of_power() -> None:
         assert [bytes(entry.body) for entry in after.read_entries(900, 9, 99)] == [b"first"]
 
 
-def test_even_the_margin_ends() -> None:
+def test_small_entries_are_rejected_once_the_margin_is_used_up() -> None:
     fs = SimulatedFileSystem(capacity_bytes=100 * KIB)
     log = open_log(fs)
     with pytest.raises(DiskFullError):
-        fill_up(log, size=900)  # tiny by our rule, so it may use the margin, and then no more
+        fill_up(log, size=900)  # small enough to use the reserved margin
     assert log.failure is None
     log.sync()
     assert log.durable_index == log.last_index
 
 
-def test_a_full_disk_when_the_file_is_made() -> None:
-    """The free space was there when asked, but not when taken."""
+def test_enospc_on_file_creation_is_recoverable() -> None:
+    """The free space check passes, but the allocation fails."""
     fs = SimulatedFileSystem()
     log = open_log(fs)
     log.append(1, 1, bytes(40_000))
@@ -188,7 +188,7 @@ def test_a_full_disk_when_the_file_is_made() -> None:
     log.close()
 
 
-def test_a_disk_too_full_to_open_with_room() -> None:
+def test_the_log_opens_when_preallocation_fails() -> None:
     fs = SimulatedFileSystem()
     log = open_log(fs)
     log.append(1, 1, bytes(1000))
@@ -214,7 +214,7 @@ def test_opening_an_empty_directory_on_a_full_disk() -> None:
 
 
 def test_a_full_disk_does_not_stop_a_seal() -> None:
-    """The index file is a convenience; without it the segment is read once more later."""
+    """The index file is optional: a later scan of the segment rebuilds it."""
     fs = SimulatedFileSystem()
     log = open_log(fs)
 
@@ -235,7 +235,7 @@ def test_a_full_disk_does_not_stop_a_seal() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
-def test_a_failed_sync_stops_the_log_for_good(tmp_path: Path, number: int) -> None:
+def test_a_failed_sync_stops_the_log_permanently(tmp_path: Path, number: int) -> None:
     async def scenario() -> None:
         fs = FailingFileSystem()
         log = CommitLog.open(tmp_path, CONFIG, fs)
@@ -256,7 +256,7 @@ def test_a_failed_sync_stops_the_log_for_good(tmp_path: Path, number: int) -> No
         log.request_sync()
         async with asyncio.timeout(DEADLINE_S):
             await failed.wait()
-        fs.fail_sync = None  # a second try would seem to succeed, with the data gone
+        fs.fail_sync = None  # a retry would appear to succeed, with the data lost
         assert fs.syncs_after_failure == 1
         assert len(failures) == 1 and isinstance(failures[0], DiskFailureError)
         assert log.failure is failures[0] and log.statistics().is_failed
@@ -273,7 +273,7 @@ def test_a_failed_sync_stops_the_log_for_good(tmp_path: Path, number: int) -> No
         log.request_sync()
         await asyncio.sleep(0)
         assert log.durable_index == 1 and max(durable, default=1) == 1
-        assert log.read_entries(1, 1, 1)[0].body == b"synced"  # reads go on
+        assert log.read_entries(1, 1, 1)[0].body == b"synced"  # reads still work
         log.close()
 
     asyncio.run(scenario())
@@ -318,7 +318,7 @@ def test_a_failed_write_stops_the_log(tmp_path: Path, action: str) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A real file system of 3 MiB."""
+    """Mount a real file system of 3 MiB."""
     mount, path = shutil.which("mount"), tmp_path / "disk"
     path.mkdir()
     if os.getuid() or mount is None:
@@ -341,13 +341,13 @@ def test_a_really_full_disk(small_disk: Path) -> None:
     assert last > 700 and log.failure is None
     log.append(last + 1, 2, b"\x01")
     log.sync()
-    # Somebody else takes the rest of the space as well.
+    # Another file takes the remaining space.
     with pytest.raises(OSError, match="No space"), (small_disk / "other").open("wb") as file:
         file.write(bytes(4 << 20))
     with pytest.raises(DiskFullError):
         log.append(last + 2, 2, bytes(3000))
     log.append(last + 2, 2, b"\x01")
-    for term in range(2, 6):  # votes find their space even now
+    for term in range(2, 6):  # votes can still be saved
         log.save_vote(term, f"replica-{term}")
     log.close()
     log = CommitLog.open(small_disk / "log", config, sync_worker=ManualSyncWorker())

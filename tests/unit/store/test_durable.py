@@ -1,4 +1,4 @@
-"""Small files and copies: synced before they count, and nothing left behind by what fails."""
+"""Durable file replacement and snapshots: synced before use, cleaned up on failure."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from store.state.state_store import StateStore
 
 @pytest.fixture
 def synced(monkeypatch: pytest.MonkeyPatch) -> set[int]:
-    """The inodes of what was synced."""
+    """Collect the inodes of synced files and directories."""
     found: set[int] = set()
     for name in ("fsync", "fdatasync"):
         sync = getattr(os, name)
@@ -41,7 +41,7 @@ def test_content_and_name_of_a_replaced_file_are_synced(tmp_path: Path, synced: 
     assert synced == inodes(tmp_path, tmp_path / "file")
 
 
-def test_what_cannot_replace_a_file_is_removed(
+def test_a_failed_replace_removes_the_temporary_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replace_file(tmp_path / "file", b"old")
@@ -55,7 +55,7 @@ def test_what_cannot_replace_a_file_is_removed(
     assert [(path.name, path.read_bytes()) for path in tmp_path.iterdir()] == [("file", b"old")]
 
 
-def test_all_of_a_snapshot_is_synced_before_it_counts(tmp_path: Path, synced: set[int]) -> None:
+def test_a_snapshot_is_fully_synced_before_its_commit(tmp_path: Path, synced: set[int]) -> None:
     snapshots = Snapshots(tmp_path / "snapshots")
     store = StateStore.open(tmp_path / "state", map_bytes=1 << 20, boot_id=lambda: "b")
     with store.write() as batch:

@@ -1,4 +1,4 @@
-"""One suite over both file systems, so that the simulated one may be trusted; and the workers."""
+"""Contract tests for the real and simulated file systems, and the sync worker thread."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_a_mapping_shows_later_writes(fs: FileSystem, directory: Path) -> None:
     assert part == b"later"
     fs.close(file)
     mapping.close()
-    assert part == b"later"  # a view that was handed out stays valid
+    assert part == b"later"  # existing views stay valid
 
 
 def test_locks(fs: FileSystem, directory: Path) -> None:
@@ -99,7 +99,7 @@ def test_locks(fs: FileSystem, directory: Path) -> None:
     fs.lock(directory / "LOCK").release()
 
 
-def test_os_writes_more_buffers_than_the_system_takes_at_once(tmp_path: Path) -> None:
+def test_os_writes_more_buffers_than_iov_max(tmp_path: Path) -> None:
     fs = OsFileSystem()
     file = fs.create(tmp_path / "file", 0)
     fs.write(file, 3, [bytes([n % 256]) for n in range(5000)])
@@ -117,7 +117,7 @@ def test_os_leaves_nothing_behind_when_creation_fails(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_power_loss_keeps_what_was_synced_and_any_part_of_the_rest() -> None:
+def test_power_loss_keeps_synced_data_and_any_part_of_the_rest() -> None:
     root = Path("/d")
     seen_names: set[tuple[str, ...]] = set()
     seen_data: set[bytes] = set()
@@ -141,7 +141,7 @@ def test_power_loss_keeps_what_was_synced_and_any_part_of_the_rest() -> None:
 
 
 class Source:
-    """Hands out numbered pieces of work."""
+    """Source of sync work that records each result."""
 
     def __init__(self) -> None:
         self.waiting: list[Work] = []
@@ -181,7 +181,7 @@ class Work:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_was_written_and_resized_before_a_sync_survives(seed: int, tmp_path: Path) -> None:
+def test_writes_and_resizes_before_a_sync_survive(seed: int, tmp_path: Path) -> None:
     random, fs = Random(seed), SimulatedFileSystem()
     path = tmp_path / "file"
     file = fs.create(path, random.choice((0, 100)))
@@ -213,7 +213,7 @@ def test_the_thread_works_and_reports_on_the_loop() -> None:
         assert source.done == [(first, None)] and first.thread == "log-sync"
         assert await asyncio.to_thread(source.idled.wait, DEADLINE_S)
         source.waiting = [second]
-        worker.wake(0.01)  # not urgent, but soon
+        worker.wake(0.01)  # delayed wake-up
         await source.until(2)
         assert worker.drain() is None
         worker.stop()
@@ -222,7 +222,7 @@ def test_the_thread_works_and_reports_on_the_loop() -> None:
     asyncio.run(scenario())
 
 
-def test_drain_waits_for_what_is_running() -> None:
+def test_drain_waits_for_running_work() -> None:
     async def scenario() -> None:
         source, worker = Source(), ThreadSyncWorker()
         worker.start(source)
@@ -241,7 +241,7 @@ def test_drain_waits_for_what_is_running() -> None:
     asyncio.run(scenario())
 
 
-def test_drain_waits_for_an_idle_worker_that_looks_after_the_disk() -> None:
+def test_drain_waits_for_idle_maintenance() -> None:
     class Busy(Source):
         gate = threading.Event()
 
@@ -308,10 +308,10 @@ def test_post_without_a_loop_calls_at_once() -> None:
 
 
 @pytest.mark.parametrize("missing", ["on this system", "on this file system"])
-def test_without_fallocate_the_space_is_written(
+def test_without_fallocate_space_is_allocated_by_writing_zeros(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, missing: str
 ) -> None:
-    """macOS has neither it nor fdatasync."""
+    """macOS has neither posix_fallocate nor fdatasync."""
 
     def cannot(*_arguments: int) -> None:
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))

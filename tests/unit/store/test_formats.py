@@ -62,7 +62,7 @@ def test_a_scan_may_be_done_in_steps() -> None:
 
 
 @pytest.mark.parametrize("blank_bytes", [0, 1, 39, 40, 41, 5000])
-def test_zeros_behind_the_records_are_blank(blank_bytes: int) -> None:
+def test_zeros_after_the_records_are_blank(blank_bytes: int) -> None:
     data = encode_record(0, 1, 1, b"x") + bytes(blank_bytes)
     scanner = RecordScanner(memoryview(data), 0, index=0, term=0, record_bytes_max=1 << 20)
     assert scanner.advance(1 << 20) is (ScanStop.BLANK if blank_bytes else ScanStop.END)
@@ -80,7 +80,9 @@ def test_zeros_behind_the_records_are_blank(blank_bytes: int) -> None:
         pytest.param((41, 2, 1, b""), ScanStop.END, id="good"),
     ],
 )
-def test_what_may_follow_a_record(record: tuple[int, int, int, bytes], stop: ScanStop) -> None:
+def test_the_scanner_validates_the_next_record(
+    record: tuple[int, int, int, bytes], stop: ScanStop
+) -> None:
     data = encode_record(0, 1, 1, b"x") + encode_record(*record)
     scanner = RecordScanner(memoryview(data), 0, index=0, term=0, record_bytes_max=500)
     assert scanner.advance(1 << 20) is stop
@@ -90,7 +92,7 @@ def test_every_stop_has_a_reason_to_report() -> None:
     assert all(isinstance(stop.corruption, Corruption) for stop in ScanStop)
 
 
-def test_find_record_looks_at_every_position() -> None:
+def test_find_record_scans_every_position() -> None:
     junk = b"DLR\x01" * 100_000 + b"DLR"
     for at in (0, 1, 4, (1 << 20) - 2, (1 << 20) + 3):
         data = bytearray((junk * 4)[: at + 3000])
@@ -107,7 +109,7 @@ def test_index_file_is_the_golden_bytes() -> None:
     assert found is not None and list(found) == [0, 40, 90]
 
 
-def test_an_index_file_of_anything_else_is_refused() -> None:
+def test_a_mismatched_or_damaged_index_file_is_rejected() -> None:
     data = encode_index(1 << 40, 7, 386, array("I", [0, 40, 90]))
     assert decode_index(memoryview(data), 1 << 40, 7, 387) is None
     assert decode_index(memoryview(data), 1 << 40, 8, 386) is None
@@ -167,7 +169,7 @@ def test_segment_names() -> None:
         ("disk_free_bytes_min", -5),
     ],
 )
-def test_a_bad_setting_is_named(field: str, value: object) -> None:
+def test_a_config_error_names_the_setting(field: str, value: object) -> None:
     with pytest.raises(ConfigError) as caught:
         StoreConfig(**{field: value})  # type: ignore[arg-type]
     assert caught.value.field == f"store.{field}" and caught.value.value == value
@@ -190,7 +192,7 @@ def test_tail_cache_holds_the_newest_within_its_limit() -> None:
     assert cache.find(289_999) is None
 
 
-def test_tail_cache_truncates_and_goes_on() -> None:
+def test_tail_cache_accepts_entries_after_truncation() -> None:
     cache = TailCache(50_000)
     for index in range(1, 21):
         cache.add(entry(index), index * 10)
@@ -207,7 +209,7 @@ def test_tail_cache_truncates_and_goes_on() -> None:
     assert cache.get(100) is None
 
 
-def test_tail_cache_may_be_off() -> None:
+def test_tail_cache_can_be_disabled() -> None:
     cache = TailCache(0)
     cache.add(entry(1), 0)
     cache.add(entry(2), 10)

@@ -1,4 +1,4 @@
-"""A log that loses its oldest segments: what stays, what is found again after a crash."""
+"""CommitLog head truncation: deleting the oldest segments, and recovery after a crash."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def check(log: CommitLog, last: int = 400) -> None:
     assert log.last_index == last
 
 
-def test_whole_segments_go_and_the_rest_stays_where_it_was() -> None:
+def test_whole_segments_are_deleted_and_offsets_are_unchanged() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     segments = log.segments()
@@ -73,7 +73,7 @@ def test_whole_segments_go_and_the_rest_stays_where_it_was() -> None:
     log.close()
 
 
-def test_what_is_needed_stays() -> None:
+def test_segments_still_needed_are_kept() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     segments = log.segments()
@@ -81,7 +81,7 @@ def test_what_is_needed_stays() -> None:
     assert log.release_front(segments[0].end - 1, log.last_index) is None
     assert log.release_front(end, segments[0].last_index) is None
     assert log.release_front(end, 0) is None
-    # The segment that holds the entry stays, and the newest one always.
+    # The segment with the given entry is kept, and so is the active segment.
     removal = log.release_front(end, segments[1].last_index + 1)
     assert removal is not None
     assert removal.segments == segments[:2]
@@ -98,7 +98,7 @@ def test_what_is_needed_stays() -> None:
     log.close()
 
 
-def test_the_tail_cache_forgets_too() -> None:
+def test_the_tail_cache_drops_deleted_entries() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     assert log.statistics().tail_cache_count == 400
@@ -135,7 +135,7 @@ def test_a_power_cut_at_any_point_leaves_no_gap(seed: int) -> None:
     log.close()
 
 
-def test_a_process_that_dies_before_the_removal_finds_the_segments_again() -> None:
+def test_segments_reappear_after_a_crash_before_their_removal() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     segments = log.segments()
@@ -146,7 +146,7 @@ def test_a_process_that_dies_before_the_removal_finds_the_segments_again() -> No
     log.close()
 
 
-def test_segments_that_wait_to_be_removed_when_the_whole_log_is_replaced() -> None:
+def test_a_pending_removal_is_harmless_after_a_reset() -> None:
     fs = SimulatedFileSystem()
     log = filled(fs)
     removal = log.release_front(log.offset_end, log.last_index)
@@ -160,12 +160,12 @@ def test_segments_that_wait_to_be_removed_when_the_whole_log_is_replaced() -> No
     log.close()
 
 
-def test_a_log_is_replaced_on_a_disk_without_room_for_a_whole_segment() -> None:
+def test_reset_works_without_space_for_a_whole_segment() -> None:
     fs = SimulatedFileSystem(capacity_bytes=100 * KIB)
     log = opened(fs)
     log.append(1, 1, bytes(1000))
     log.sync()
-    fs.capacity_bytes = 32 * KIB  # others have taken the rest
+    fs.capacity_bytes = 32 * KIB  # other files took the remaining space
     log.reset_to(encode_record(5_000_000, 900, 9, b"first"))
     fs.capacity_bytes = 100 * KIB
     log.append(901, 9, b"second")
@@ -175,13 +175,13 @@ def test_a_log_is_replaced_on_a_disk_without_room_for_a_whole_segment() -> None:
     log.close()
 
 
-def test_a_segment_that_was_mapped_before_it_was_sealed_is_read_without_its_index() -> None:
+def test_a_segment_mapped_before_sealing_is_read_without_its_index() -> None:
     fs = SimulatedFileSystem()
     config = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0, tail_cache_bytes=0)
     log = CommitLog.open(DIRECTORY, config, fs, sync_worker=InlineSyncWorker())
     for index in range(1, 101):
         log.append(index, 1 + index // 100, b"%08d" % index * 100)
-        assert log.read_entries(index, 1, 1)[0].index == index  # maps what is allocated
+        assert log.read_entries(index, 1, 1)[0].index == index  # maps the allocated size
     log.sync()
     assert log.segments()
     for facts in log.segments():

@@ -1,4 +1,4 @@
-"""The LMDB environment: room is made in time, and a full disk loses nothing."""
+"""LMDB environment: the map grows in time, and a full disk loses no data."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def count(environment: LmdbEnvironment) -> int:
 
 @contextmanager
 def file_size_limit(size: int) -> Iterator[None]:
-    """Makes growing a file beyond `size` fail as a full disk does, for this process."""
+    """Simulate a full disk by limiting this process's files to `size` bytes."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
     try:
@@ -68,7 +68,7 @@ def test_map_grows_when_the_estimate_was_too_low(tmp_path: Path) -> None:
     environment.close()
 
 
-def test_a_map_at_its_limit_refuses_and_keeps_what_it_has(tmp_path: Path) -> None:
+def test_a_map_at_its_limit_rejects_writes_and_keeps_its_data(tmp_path: Path) -> None:
     environment = opened(tmp_path, map_bytes=4 * MIB, map_bytes_max=4 * MIB)
     put(environment, 0, 1000)
     with pytest.raises(DiskFullError, match="limit"):
@@ -81,7 +81,7 @@ def test_a_map_at_its_limit_refuses_and_keeps_what_it_has(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("estimate", [20 * MIB, 0], ids=["seen before", "seen at the commit"])
-def test_a_full_disk_refuses_and_recovers(tmp_path: Path, estimate: int) -> None:
+def test_a_full_disk_rejects_writes_and_recovers(tmp_path: Path, estimate: int) -> None:
     environment = opened(tmp_path, map_bytes=64 * MIB)
     put(environment, 0, 100)
     size = (tmp_path / DATA_FILE).stat().st_size
@@ -96,7 +96,7 @@ def test_a_full_disk_refuses_and_recovers(tmp_path: Path, estimate: int) -> None
     environment.close()
 
 
-def test_no_room_for_an_empty_environment(tmp_path: Path) -> None:
+def test_creating_an_environment_on_a_full_disk_fails(tmp_path: Path) -> None:
     with file_size_limit(4096), pytest.raises(DiskFullError):
         opened(tmp_path)
 
@@ -114,7 +114,7 @@ def test_an_exception_aborts(tmp_path: Path) -> None:
     environment.close()
 
 
-def test_written_without_closing_in_order_is_there_after_reopening(tmp_path: Path) -> None:
+def test_unsynced_writes_are_visible_after_reopening(tmp_path: Path) -> None:
     environment = opened(tmp_path)
     put(environment, 0, 10)
     environment.close()
@@ -150,6 +150,6 @@ def test_bad_map_size(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("code", "error"), [(errno.EIO, DiskFailureError), (errno.ENOSPC, DiskFullError)]
 )
-def test_no_error_of_the_disk_is_passed_over(code: int, error: type[Exception]) -> None:
+def test_os_errors_are_translated_to_store_errors(code: int, error: type[Exception]) -> None:
     with pytest.raises(error, match="/state"), store_errors(Path("/state")):
         raise OSError(code, os.strerror(code))

@@ -1,4 +1,4 @@
-"""What is mapped of a file is given back, and nothing is lost by that."""
+"""Releasing mapped LMDB pages bounds resident memory and loses no data."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def mapped(path: Path, access: int = mmap.PROT_READ) -> mmap.mmap:
         return mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED, access)
 
 
-def test_pages_beyond_the_limit_are_given_back_and_read_again(tmp_path: Path) -> None:
+def test_pages_beyond_the_limit_are_released_and_read_again(tmp_path: Path) -> None:
     path = tmp_path / "with a blank"
     with mapped(path) as mapping:
         pages = MappedPages(path, release_after_bytes=8 * MIB)
@@ -61,7 +61,7 @@ def test_no_other_mapping_is_touched(tmp_path: Path) -> None:
         assert resident() > before - 4 * MIB
 
 
-def test_a_mapping_that_may_be_written_to_stays(tmp_path: Path) -> None:
+def test_a_writable_mapping_is_not_released(tmp_path: Path) -> None:
     path = tmp_path / "file"
     with mapped(path, mmap.PROT_READ | mmap.PROT_WRITE) as mapping:
         pages = MappedPages(path, release_after_bytes=MIB)
@@ -91,7 +91,7 @@ def read_all(target: LmdbEnvironment, stop: int) -> None:
             assert transaction.get(b"%08d" % number, db=target.databases["d"]) == bytes(1000)
 
 
-def test_a_state_takes_no_more_memory_the_larger_it_is(
+def test_resident_memory_does_not_grow_with_the_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = environment(tmp_path, monkeypatch)
@@ -105,7 +105,7 @@ def test_a_state_takes_no_more_memory_the_larger_it_is(
     target.close()
 
 
-def test_a_copy_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pages_read_by_a_copy_are_released(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "live").mkdir()
     (tmp_path / "copy").mkdir()
     target = environment(tmp_path / "live", monkeypatch)

@@ -1,4 +1,4 @@
-"""The table of producers' lanes: what is recognised, what is dropped and what survives."""
+"""Producer state table: duplicate detection, eviction and persistence."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def found(lanes: Lanes, producer: int, sequence: int, count: int = 1) -> LaneBat
     return find_batch(lanes.get(LANE_KEY.pack(producer, 1, 0)), sequence, count)
 
 
-def test_the_last_batches_are_recognised_and_older_ones_refused() -> None:
+def test_recent_batches_are_deduplicated_and_older_ones_rejected() -> None:
     lanes: Lanes = OrderedDict()
     assert found(lanes, 1, 0) is Repeated.NO
     for index, (sequence, count) in enumerate([(0, 3), (3, 1), (10, 5)]):
@@ -60,12 +60,12 @@ def test_the_last_batches_are_recognised_and_older_ones_refused() -> None:
     assert found(lanes, 1, 10, 5) is Repeated.TOO_OLD
 
 
-def test_the_longest_unused_lanes_make_room() -> None:
+def test_least_recently_used_producer_states_are_evicted() -> None:
     lanes: Lanes = OrderedDict()
     record(lanes, 1, send(1, 0), send(2, 0), send(3, 0))
     record(lanes, 2, send(1, 1), send(4, 0))
     assert producers(lanes) == [3, 1, 4]
-    # All of it in one transaction that uses everything the table held.
+    # One transaction that touches every row of the table.
     record(lanes, 3, send(3, 1), send(1, 2), send(4, 1), send(5, 0), send(6, 0), send(3, 2))
     assert producers(lanes) == [5, 6, 3]
     record(lanes, 4, send(7, 0), limits=LaneLimits(lanes_max=1))
@@ -74,7 +74,7 @@ def test_the_longest_unused_lanes_make_room() -> None:
     assert producers(lanes) == [7]
 
 
-def test_unused_lanes_expire_by_the_times_in_the_log() -> None:
+def test_idle_producer_states_expire_by_log_time() -> None:
     lanes: Lanes = OrderedDict()
     record(lanes, 1, send(1, 0), send(2, 0), at_ms=1_000)
     record(lanes, 2, send(2, 1), at_ms=11_000)
@@ -99,18 +99,18 @@ def test_limits_are_checked(field: str) -> None:
         LaneLimits(**{field: 0})
 
 
-def test_sends_to_topics_that_are_gone_leave_a_gap_in_the_numbers() -> None:
+def test_sends_to_deleted_topics_leave_a_gap_in_the_numbering() -> None:
     lanes: Lanes = Lanes()
     changes = LaneChanges(lanes)
     sends = [send(1, 0), send(2, 0, topic=8), send(3, 0)]
     changes.record(sends, limits=LIMITS, index=5, timestamp_ms=9, without=[8])
     changes.apply()
     assert producers(lanes) == [1, 3]
-    # The numbers are those of the entry, whichever topics a replica still has.
+    # Sends are numbered by position in the entry, regardless of deleted topics.
     assert [LANE_HEAD.unpack_from(lane) for lane in lanes.values()] == [(5, 0, 9), (5, 2, 9)]
 
 
-def test_the_store_keeps_lanes_with_their_topic(tmp_path: Path) -> None:
+def test_producer_state_is_persisted_and_deleted_with_its_topic(tmp_path: Path) -> None:
     def opened() -> StateStore:
         return StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
 
@@ -133,7 +133,7 @@ def test_the_store_keeps_lanes_with_their_topic(tmp_path: Path) -> None:
     store = opened()
     assert store.find_send(1, 1, 0, 0, 2) == LaneBatch(0, 2, 100, 5000)
     assert store.statistics().lane_count == 3
-    put(store, 3, send(3, 0))  # drops the longest unused
+    put(store, 3, send(3, 0))  # evicts the least recently used state
     assert store.find_send(1, 1, 0, 0, 2) is Repeated.NO
     with store.write() as batch:
         batch.record_sends([send(4, 0, topic=2)], limits=LIMITS, index=4, timestamp_ms=0)
@@ -154,8 +154,8 @@ def test_the_store_keeps_lanes_with_their_topic(tmp_path: Path) -> None:
     "limits",
     [LIMITS, *(LaneLimits(lanes_max=9, idle_s=idle_s, batches_max=2) for idle_s in (10, 1000))],
 )
-def test_sends_of_one_entry_each_count_as_one_after_the_other(limits: LaneLimits) -> None:
-    """Also where they have to make room for each other, and where some were unused for long."""
+def test_bulk_recording_matches_recording_one_by_one(limits: LaneLimits) -> None:
+    """The results must match even with eviction and idle expiry."""
     one_by_one: Lanes = OrderedDict()
     together: Lanes = OrderedDict()
     for lanes in (one_by_one, together):

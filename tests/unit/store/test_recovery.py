@@ -1,4 +1,4 @@
-"""What the CommitLog believes of damaged files: torn tails are cut, damage is refused."""
+"""CommitLog recovery: torn tails are truncated, and corruption is rejected."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ STARTS = [sum(HEADER_BYTES + size for size in SIZES[:place]) for place in range(
 
 
 def half_synced() -> SimulatedFileSystem:
-    """Five records, three of them known to be durable, and then the process died."""
+    """Return the disk after a process crash with five records, three of them synced."""
     fs = SimulatedFileSystem()
     log = open_log(LOG, fs)
     for index, body in enumerate(BODIES, 1):
@@ -69,7 +69,7 @@ def expect_refusal(fs: SimulatedFileSystem, offset: int) -> CorruptRecordError:
     assert caught.value.physical_offset == offset
     assert caught.value.path == str(LOG / segment_name(0))
     assert "must be rebuilt" in str(caught.value)
-    with pytest.raises(CorruptRecordError):  # and nothing was repaired on the way
+    with pytest.raises(CorruptRecordError):  # the first attempt repaired nothing
         open_log(LOG, fs)
     report = verify_directory(LOG, CONFIG, fs)
     assert report.problem is not None and report.problem.physical_offset == offset
@@ -82,7 +82,7 @@ def test_all_written_records_survive_the_process() -> None:
 
 @pytest.mark.parametrize("fill", [b"\0", b"\xff", b"\x44"], ids=["zeros", "ones", "garbage"])
 def test_the_tail_cut_at_every_byte(fill: bytes) -> None:
-    """Above the mark a prefix is recovered; below it the log is refused."""
+    """A cut above the durable mark recovers a prefix; a cut below it is corruption."""
     for cut in range(STARTS[-1]):
         fs = damaged(cut, fill * (STARTS[-1] - cut))
         whole = max(place for place in range(len(STARTS)) if STARTS[place] <= cut)
@@ -109,7 +109,7 @@ def test_the_file_cut_at_every_byte(tmp_path: Path) -> None:
 
 
 def test_every_bit_flipped() -> None:
-    """A flipped bit is never served: refused if it was synced, else cut with what follows."""
+    """A flipped bit is corruption in a synced record, and a torn tail otherwise."""
     for position in range(STARTS[-1]):
         whole = max(place for place in range(len(STARTS)) if STARTS[place] <= position)
         for bit in range(8) if position < STARTS[2] else (position % 8,):
@@ -122,7 +122,7 @@ def test_every_bit_flipped() -> None:
 
 
 @pytest.mark.parametrize("whole", range(5))
-def test_without_a_mark_a_valid_record_behind_decides(whole: int) -> None:
+def test_without_a_mark_a_later_valid_record_means_corruption(whole: int) -> None:
     fs = damaged(STARTS[whole] + 9, b"\xee")
     fs.remove(LOG / MARK_NAME)
     if whole < 4:
@@ -147,8 +147,8 @@ def test_a_damaged_mark_slot_is_ignored(slot: int) -> None:
     assert bodies(open_log(LOG, fs)) == BODIES
 
 
-def test_a_copy_of_records_within_a_body_is_no_record() -> None:
-    """Without a mark the search must not take a log that was sent as a message for our own."""
+def test_records_embedded_in_a_body_are_not_recovered() -> None:
+    """Without a mark, the scan must not mistake a message that contains a log for records."""
     inner = b"".join(encode_record(offset, 1, 1, b"x") for offset in (0, 41, 82, 500))
     fs = SimulatedFileSystem()
     log = open_log(LOG, fs)
@@ -161,19 +161,19 @@ def test_a_copy_of_records_within_a_body_is_no_record() -> None:
     assert bodies(open_log(LOG, fs)) == [b"first"]
 
 
-def test_what_was_cut_never_comes_back() -> None:
-    """A valid record behind the cut, just where the next would end, is not taken for real."""
+def test_truncated_records_never_reappear() -> None:
+    """A stale valid record is ignored even if it starts exactly where a new record ends."""
     fs = damaged(STARTS[3] + 5, b"\xff")  # record 4 torn, record 5 valid
     log = open_log(LOG, fs)
     assert log.last_index == 3
-    log.append(4, 1, bytes(SIZES[3]))  # as long as the torn one
+    log.append(4, 1, bytes(SIZES[3]))  # same size as the torn record
     fs = fs.process_death()
     log = open_log(LOG, fs)
     assert bodies(log) == [*BODIES[:3], bytes(SIZES[3])]
     assert not any(fs.content(LOG / segment_name(0))[STARTS[4] :])
 
 
-def test_segments_behind_a_torn_record_are_removed() -> None:
+def test_segments_after_a_torn_record_are_removed() -> None:
     fs = SimulatedFileSystem()
     log = open_log(LOG, fs)
     while log.offset_end < 2 * CONFIG.segment_bytes:
@@ -199,7 +199,7 @@ def test_segments_behind_a_torn_record_are_removed() -> None:
         pytest.param(0, encode_record(0, 0, 1, b""), Corruption.BAD_SEQUENCE, id="index zero"),
     ],
 )
-def test_the_reason_is_told(position: int, data: bytes, reason: Corruption) -> None:
+def test_the_corruption_reason_is_reported(position: int, data: bytes, reason: Corruption) -> None:
     assert expect_refusal(damaged(position, data), 0).reason is reason
 
 
@@ -230,7 +230,7 @@ def segments_of(path: Path) -> list[Path]:
 
 
 def test_damage_in_a_sealed_segment_is_found_when_read(copy: Path) -> None:
-    """Opening does not read sealed segments, so that its time does not depend on the log."""
+    """Opening skips sealed segments, so that its duration is independent of the log size."""
     flip(segments_of(copy)[1], 5 * 1040 + 500)
     log = CommitLog.open(copy, CONFIG, sync_worker=ManualSyncWorker())
     base = int(segments_of(copy)[1].name)
@@ -254,7 +254,7 @@ def test_damage_in_a_sealed_segment_is_found_when_read(copy: Path) -> None:
 
 
 def test_no_term_is_taken_from_a_damaged_record(copy: Path) -> None:
-    """A follower would cut off what it has confirmed, as if it were another leader's."""
+    """A wrong term would look like a conflict and make a follower truncate acked entries."""
     second = segments_of(copy)[1]
     base = int(second.name)
     bad = base // 1040 + 1 + 5
@@ -265,12 +265,12 @@ def test_no_term_is_taken_from_a_damaged_record(copy: Path) -> None:
         log.term_at(bad)
     assert caught.value.physical_offset == base + 5 * 1040
     log.close()
-    # That of a segment's first record tells nothing of the segment before it either.
+    # A damaged first record must not determine the terms of the previous segment either.
     third = segments_of(copy)[2]
     header = bytearray(third.read_bytes()[:HEADER_BYTES])
     first = int(third.name) // 1040 + 1
     assert header[-1] == 2
-    header[-1] = 1  # as if the terms of the second had not changed
+    header[-1] = 1  # suggests that the second segment has a single term
     third.write_bytes(bytes(header) + third.read_bytes()[HEADER_BYTES:])
     log = CommitLog.open(copy, CONFIG, sync_worker=ManualSyncWorker())
     assert log.term_at(first - 1) == 2
@@ -279,7 +279,7 @@ def test_no_term_is_taken_from_a_damaged_record(copy: Path) -> None:
     log.close()
 
 
-def test_damage_in_what_is_cut_off_goes_with_it(copy: Path) -> None:
+def test_truncation_removes_a_damaged_record(copy: Path) -> None:
     second = segments_of(copy)[1]
     first = int(second.name) // 1040 + 1
     flip(second, 5 * 1040 + 500)
@@ -290,7 +290,7 @@ def test_damage_in_what_is_cut_off_goes_with_it(copy: Path) -> None:
     log.close()
 
 
-def test_damage_in_the_newest_segment_is_refused(copy: Path) -> None:
+def test_damage_in_the_newest_segment_is_rejected(copy: Path) -> None:
     newest = segments_of(copy)[-1]
     flip(newest, 3 * 1040 + 1)
     with pytest.raises(CorruptRecordError) as caught:
@@ -300,14 +300,14 @@ def test_damage_in_the_newest_segment_is_refused(copy: Path) -> None:
 
 
 @pytest.mark.parametrize("which", [1, 3, -1])
-def test_a_missing_segment_is_refused(copy: Path, which: int) -> None:
+def test_a_missing_segment_is_rejected(copy: Path, which: int) -> None:
     segments_of(copy)[which].unlink()
     with pytest.raises(CorruptRecordError):
         CommitLog.open(copy, CONFIG)
     assert verify_directory(copy, CONFIG).problem is not None
 
 
-def test_all_segments_missing_is_refused(copy: Path) -> None:
+def test_a_log_with_all_segments_missing_is_rejected(copy: Path) -> None:
     for path in segments_of(copy):
         path.unlink()
     with pytest.raises(CorruptRecordError) as caught:
@@ -315,7 +315,7 @@ def test_all_segments_missing_is_refused(copy: Path) -> None:
     assert caught.value.reason is Corruption.MISSING_SEGMENT
 
 
-def test_a_cut_sealed_segment_is_refused(copy: Path) -> None:
+def test_a_truncated_sealed_segment_is_rejected(copy: Path) -> None:
     victim = segments_of(copy)[2]
     victim.write_bytes(victim.read_bytes()[:-1])
     with pytest.raises(CorruptRecordError) as caught:
@@ -324,7 +324,7 @@ def test_a_cut_sealed_segment_is_refused(copy: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["missing", "empty", "flipped", "short", "foreign"])
-def test_an_index_file_is_only_a_convenience(copy: Path, damage: str) -> None:
+def test_a_missing_or_damaged_index_file_is_rebuilt(copy: Path, damage: str) -> None:
     log = CommitLog.open(copy, CONFIG, sync_worker=ManualSyncWorker())
     assert log.read_entries(70, 1, 1)[0].body == body_of(70, 1000)
     log.close()
@@ -372,7 +372,7 @@ def test_verify_reports_progress_and_a_torn_tail(copy: Path) -> None:
     assert report.problem is None and report.torn_tail_at == 300 * 1040
 
 
-def test_a_damaged_vote_is_refused(copy: Path) -> None:
+def test_a_damaged_vote_is_rejected(copy: Path) -> None:
     log = CommitLog.open(copy, CONFIG, sync_worker=ManualSyncWorker())
     log.save_vote(12, "broker-a-2")
     log.close()

@@ -1,4 +1,4 @@
-"""Snapshots of the state: complete or absent, checked, restored after an unclean stop."""
+"""State snapshots: atomic creation, verification, and restore after an unclean stop."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_without_an_intact_snapshot_the_state_begins_empty(tmp_path: Path) -> No
     store.close()
 
 
-def test_old_snapshots_go_and_an_unfinished_one_never_counts(tmp_path: Path) -> None:
+def test_old_and_unfinished_snapshots_are_deleted(tmp_path: Path) -> None:
     snapshots = Snapshots(tmp_path / "snapshots")
     store = opened(tmp_path / "state")
     for index in (3, 6, 9):
@@ -98,7 +98,7 @@ def test_old_snapshots_go_and_an_unfinished_one_never_counts(tmp_path: Path) -> 
     store.close()
 
 
-def test_writes_go_on_while_a_copy_is_made(tmp_path: Path) -> None:
+def test_writes_continue_during_a_copy(tmp_path: Path) -> None:
     snapshots = Snapshots(tmp_path / "snapshots")
     store = opened(tmp_path / "state")
     add(store, 100)
@@ -156,7 +156,7 @@ def test_manifests_are_checked(tmp_path: Path) -> None:
     assert decode_manifest(b"") is None
 
 
-def test_a_restore_that_a_full_disk_interrupted_is_done_at_the_next_start(tmp_path: Path) -> None:
+def test_a_restore_interrupted_by_a_full_disk_is_retried_at_start(tmp_path: Path) -> None:
     snapshots = Snapshots(tmp_path / "snapshots")
     store = opened(tmp_path / "state")
     add(store, 10)
@@ -167,7 +167,7 @@ def test_a_restore_that_a_full_disk_interrupted_is_done_at_the_next_start(tmp_pa
     def full(_directory: Path) -> None:
         raise DiskFullError("full")
 
-    for _ in range(2):  # by the second time the old state is gone
+    for _ in range(2):  # the first attempt deletes the old state
         with pytest.raises(DiskFullError):
             StateStore.open(tmp_path / "state", boot_id=lambda: "boot-2", restore=full)
     store = opened(tmp_path / "state", "boot-2", Snapshots(tmp_path / "snapshots"))
@@ -175,8 +175,8 @@ def test_a_restore_that_a_full_disk_interrupted_is_done_at_the_next_start(tmp_pa
     store.close()
 
 
-def test_a_state_from_which_the_log_cannot_go_on_is_restored(tmp_path: Path) -> None:
-    """As it is after a start that did not know of the interrupted restore."""
+def test_a_state_older_than_the_log_start_is_restored(tmp_path: Path) -> None:
+    """This state is left by a start that was unaware of an interrupted restore."""
     snapshots = Snapshots(tmp_path / "snapshots")
     store = opened(tmp_path / "state")
     add(store, 10)
@@ -198,7 +198,7 @@ def damage(snapshots: Snapshots) -> None:
     path.write_bytes(data)
 
 
-def test_a_damaged_snapshot_is_none_and_gives_way_to_a_good_one(tmp_path: Path) -> None:
+def test_a_damaged_snapshot_is_ignored_and_later_replaced(tmp_path: Path) -> None:
     store = opened(tmp_path / "state")
     add(store, 10)
     digest = store.digest()
@@ -216,7 +216,7 @@ def test_a_damaged_snapshot_is_none_and_gives_way_to_a_good_one(tmp_path: Path) 
     store.close()
 
 
-def test_a_good_copy_takes_the_place_of_a_damaged_one_of_the_same_entry(tmp_path: Path) -> None:
+def test_a_new_snapshot_replaces_a_damaged_one_at_the_same_index(tmp_path: Path) -> None:
     snapshots = Snapshots(tmp_path / "snapshots")
     store = opened(tmp_path / "state")
     add(store, 10)
@@ -245,7 +245,7 @@ def test_a_copy_that_fails_leaves_no_file(tmp_path: Path) -> None:
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     assert not (tmp_path / "state" / NEW_DATA_FILE).exists()
-    # Nor does that of a process that died meanwhile stay for ever.
+    # A partial file left by a crashed process is removed on the next open.
     (tmp_path / "state" / NEW_DATA_FILE).write_bytes(b"half")
     store.close()
     opened(tmp_path / "state").close()

@@ -1,4 +1,4 @@
-"""StateStore: what one batch stores, what a failed one leaves, and whom it trusts when opened."""
+"""StateStore: tables, atomic write batches, and the trust check on opening."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def pair_count(store: StateStore, name: str) -> int:
 # --- tables -------------------------------------------------------------------------------------
 
 
-def test_topics_get_ids_that_are_never_used_again(store: StateStore) -> None:
+def test_topic_ids_are_never_reused(store: StateStore) -> None:
     with store.write() as batch:
         a = batch.put_topic(TopicConfig(name="a"))
         b = batch.put_topic(TopicConfig(name="b", topic_id=99, permission=4))
@@ -105,7 +105,7 @@ def test_snapshots_of_the_tables_never_change(store: StateStore) -> None:
         store.topics["x"] = TopicConfig(name="x")  # type: ignore[index]
 
 
-def test_names_out_of_range_are_a_broken_invariant(store: StateStore) -> None:
+def test_names_of_invalid_length_raise_invariant_error(store: StateStore) -> None:
     for name in ("", "x" * 256):
         with pytest.raises(InvariantError), store.write() as batch:
             batch.put_topic(TopicConfig(name=name))
@@ -157,7 +157,7 @@ def test_reads_outside_the_queue(store: StateStore) -> None:
 
 
 @pytest.mark.parametrize(("first", "size"), [(1, 20), (0, 19), (0, 0)])
-def test_units_that_do_not_fit_are_a_broken_invariant(
+def test_non_contiguous_or_partial_units_raise_invariant_error(
     store: StateStore, first: int, size: int
 ) -> None:
     with pytest.raises(InvariantError, match="contiguous"), store.write() as batch:
@@ -166,7 +166,7 @@ def test_units_that_do_not_fit_are_a_broken_invariant(
     assert not store.topics
 
 
-def test_units_for_an_unknown_topic_are_refused(store: StateStore) -> None:
+def test_units_for_an_unknown_topic_are_rejected(store: StateStore) -> None:
     with store.write() as batch:
         assert batch.append_units(1, 0, 0, packed(units(0, 1))) is None
 
@@ -215,7 +215,7 @@ def test_consumer_offsets(store: StateStore) -> None:
     assert store.groups_with_offsets() == ["g", "gg"]
 
 
-def test_deleting_a_topic_takes_its_offsets_along(store: StateStore) -> None:
+def test_deleting_a_topic_deletes_its_offsets(store: StateStore) -> None:
     names = ["a", "b"]
     with store.write() as batch:
         for name in names:
@@ -291,13 +291,13 @@ def test_long_keys(store: StateStore, length: int) -> None:
     assert store.find_by_key(topic_id, second, unique=False) == [2]
 
 
-def test_the_same_bytes_as_raw_key_and_as_hash_do_not_meet() -> None:
+def test_raw_and_hashed_keys_do_not_collide() -> None:
     stem = keys.key_stem(1, b"x" * 65, unique=False)
     assert keys.key_stem(1, stem[6:], unique=False) != stem
 
 
 @pytest.mark.parametrize(("key_bytes", "size"), [(46, 53), (14, 22), (79, 87)])
-def test_malformed_key_records_are_a_broken_invariant(
+def test_malformed_key_records_raise_invariant_error(
     store: StateStore, key_bytes: int, size: int
 ) -> None:
     with pytest.raises(InvariantError), store.write() as batch:
@@ -307,7 +307,7 @@ def test_malformed_key_records_are_a_broken_invariant(
 # --- deleted topics -----------------------------------------------------------------------------
 
 
-def test_what_a_deleted_topic_leaves_is_removed_bit_by_bit(tmp_path: Path) -> None:
+def test_rows_of_a_deleted_topic_are_removed_incrementally(tmp_path: Path) -> None:
     store = opened(tmp_path)
     count = 2 * GARBAGE_REMOVED_MAX
     with store.write() as batch:
@@ -337,7 +337,7 @@ def test_what_a_deleted_topic_leaves_is_removed_bit_by_bit(tmp_path: Path) -> No
     store.close()
 
 
-def test_what_lies_below_a_raised_minimum_is_removed_bit_by_bit(
+def test_units_below_the_minimum_offset_are_removed_incrementally(
     store: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(garbage_collection, "GARBAGE_REMOVED_MAX", 2)
@@ -446,7 +446,7 @@ def test_one_batch_at_a_time(store: StateStore) -> None:
         pytest.param(False, "", False, id="killed, boot unknown"),
     ],
 )
-def test_whom_it_trusts(
+def test_state_is_kept_only_after_a_clean_stop_or_in_the_same_boot(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, clean: bool, boot: str, kept: bool
 ) -> None:
     store = opened(tmp_path)
@@ -465,7 +465,7 @@ def test_whom_it_trusts(
 def test_after_a_failed_sync_nothing_is_trusted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The system may show pages as they were written although the disk has older ones."""
+    """The page cache may show written pages although the disk has older versions."""
     store = opened(tmp_path)
     with store.write() as batch:
         fill(batch)
@@ -528,7 +528,7 @@ def test_an_unusable_directory(tmp_path: Path) -> None:
         opened(tmp_path / "file")
 
 
-def test_closed_stores_refuse(tmp_path: Path) -> None:
+def test_a_closed_store_rejects_reads_and_writes(tmp_path: Path) -> None:
     store = opened(tmp_path)
     store.close()
     store.close()
@@ -566,13 +566,13 @@ def test_layouts_are_golden() -> None:
     )
 
 
-def test_the_highest_of_the_unique_keys_that_begin_alike(store: StateStore) -> None:
+def test_highest_unique_key_with_a_prefix(store: StateStore) -> None:
     with store.write() as batch:
         topic = batch.put_topic(TopicConfig(name="t")).topic_id
         other = batch.put_topic(TopicConfig(name="u")).topic_id
         for at, key in enumerate(["a1", "a3", "a2", "b1", "a10", "c1"]):
             put_key(batch, topic, key, at, 1, unique=True)
-        put_key(batch, topic, "a9", 9, 1)  # a user's own key
+        put_key(batch, topic, "a9", 9, 1)  # a user key, not a unique key
         put_key(batch, other, "a8", 9, 1, unique=True)
     assert store.highest_unique_key(topic, "a", 2) == "a3"
     assert store.highest_unique_key(topic, "a", 3) == "a10"

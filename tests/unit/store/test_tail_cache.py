@@ -1,4 +1,4 @@
-"""The cache of the newest entries holds just these, whatever was added, cut off and dropped."""
+"""TailCache keeps exactly the newest entries under random appends and truncations."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from store.log.tail_cache import TailCache
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_it_finds_what_it_holds_and_nothing_else(
+def test_lookups_find_exactly_the_cached_entries(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tail_cache, "_COMPACT_AT", 5)
     random, cache = Random(seed), TailCache(8000)
-    entries: dict[int, tuple[int, bytes]] = {}  # by index: where it begins, and its record
+    entries: dict[int, tuple[int, bytes]] = {}  # index -> (offset, record)
     last = offset = most = 0
     for _ in range(300):
         action = random.random()

@@ -1,4 +1,4 @@
-"""Zeros ahead of small records: when they are written, and that they harm nothing."""
+"""Zero filling ahead of small log writes: when it happens, and that records stay intact."""
 
 from store.filesystem import OsFileSystem
 from store.log.commit_log import CommitLog
@@ -7,7 +7,7 @@ from store.log.preallocation import FILL_BYTES, SMALL_BYTES, SMALL_COUNT, ZeroFi
 
 
 def fills(sizes, fill=None, capacity=1 << 30):
-    """Returns where zeros are written while a segment gets writes of these sizes."""
+    """Return the ranges that are zero-filled for segment writes of the given sizes."""
     fill, end, found = fill or ZeroFill(), 0, []
     for size in sizes:
         end += size
@@ -16,18 +16,18 @@ def fills(sizes, fill=None, capacity=1 << 30):
     return found
 
 
-def test_small_writes_find_zeros_that_were_written_once():
+def test_small_writes_zero_fill_each_range_once():
     first = SMALL_COUNT * 1024
     assert fills([1024] * 1000, capacity=1_024_000) == [
         (start, min(start + FILL_BYTES, 1_024_000)) for start in range(first, 1_024_000, FILL_BYTES)
     ]
 
 
-def test_small_writes_among_large_ones_get_none():
+def test_small_writes_among_large_ones_trigger_no_fill():
     assert fills(([100] * (SMALL_COUNT - 1) + [SMALL_BYTES + 1]) * 10) == []
 
 
-def test_the_next_segment_gets_its_own():
+def test_zero_filling_restarts_in_the_next_segment():
     fill = ZeroFill()
     assert fills([1024] * 1000, fill)
     assert fills([1024], fill) == [(1024, 1024 + FILL_BYTES)]
@@ -39,12 +39,12 @@ class CountsZeros(OsFileSystem):
     def write(self, file, position, buffers):
         if not any(buffers[-1]):
             size = sum(map(len, buffers))
-            assert self.read(file, position, size) == bytes(size)  # within the file, on no record
+            assert self.read(file, position, size) == bytes(size)  # in bounds, overwrites no record
             self.zeros += len(buffers[-1])
         super().write(file, position, buffers)
 
 
-async def test_a_log_is_whole_across_segments_and_a_truncation(tmp_path):
+async def test_the_log_stays_intact_across_segments_and_a_truncation(tmp_path):
     fs, config = CountsZeros(), StoreConfig(segment_bytes=300 * 1024)
     bodies = [b"\x10%01000d" % number for number in range(1000)]
     log = CommitLog.open(tmp_path, config, fs)
