@@ -1,4 +1,4 @@
-"""5.x clients of a cluster that has users."""
+"""Authentication and authorization of RocketMQ 5.x gRPC clients."""
 
 import hmac
 import json
@@ -17,17 +17,17 @@ from tests.support.grpc_clients import address_of, connected, grpc_group, messag
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 SECRET, DATE = "yourSecretKey", "20260102T030405Z"
-SIGNATURE = "00E9E68F105FA9C23210E16A6F1C520A2E692071"  # of the protocol's reference
+SIGNATURE = "00E9E68F105FA9C23210E16A6F1C520A2E692071"  # from the protocol reference
 
 
 def signed(name, secret=SECRET):
-    """What a call of a user says, as the Go client writes it."""
+    """Return a user's signed call metadata in the Go client's format."""
     signature = hmac.digest(secret.encode(), DATE.encode(), "sha1").hex()
     fields = f"Credential={name}//Rocketmq, SignedHeaders=x-mq-date-time, Signature={signature}"
     return {"x-mq-date-time": DATE, "authorization": f"MQv2-HMAC-SHA1 {fields}"}
 
 
-def test_the_signature_of_the_reference():
+def test_signature_matches_the_protocol_reference():
     assert is_signed_date(SECRET, DATE, SIGNATURE)
     assert signed("ak")["authorization"].endswith(SIGNATURE.lower())
     assert user_of(signed("ak")) == "ak"
@@ -36,7 +36,7 @@ def test_the_signature_of_the_reference():
 
 
 async def admin_of(leader, credentials):
-    """A client that has logged in as the cluster's own user."""
+    """Return a client logged in with the cluster's own credentials."""
     client = TestClient(leader.address)
     nonce = (await client.call(RequestCode.AUTHENTICATE)).ext["nonce"]
     proof = sign_login(credentials.secret_key, nonce)
@@ -46,7 +46,7 @@ async def admin_of(leader, credentials):
 
 
 async def let(admin, name, *rules):
-    """Creates a user who may do something."""
+    """Create a user with the given (resource, action) permissions."""
     body = json.dumps({"username": name, "password": SECRET}).encode()
     answer = await admin.call(RequestCode.AUTH_CREATE_USER, {"username": name}, body)
     assert answer.code == 0, answer.remark
@@ -62,7 +62,7 @@ def settings(**what):
     return pb.Settings(client_type=ClientType.PRODUCER, **what)
 
 
-async def test_users_do_what_they_may_and_strangers_nothing(tmp_path):
+async def test_users_need_permissions_and_anonymous_calls_are_denied(tmp_path):
     credentials = make_credentials("root")
     path = tmp_path / "credentials.toml"
     write_credentials(path, credentials)
@@ -96,7 +96,7 @@ async def test_users_do_what_they_may_and_strangers_nothing(tmp_path):
                 answer = await client.call("Heartbeat")
                 assert answer.status.code == Code.UNAUTHORIZED
             client.metadata = {}
-            await client.done("Heartbeat")  # which only tries whether there is a way
+            await client.done("Heartbeat")  # only a connectivity probe
 
             client.metadata = {**who, **signed("ann")}
             assert await sends() == Code.OK
@@ -119,7 +119,7 @@ async def test_users_do_what_they_may_and_strangers_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("method", ["EndTransaction", "RecallMessage"])
-async def test_calls_that_become_requests_are_checked_as_these(tmp_path, method):
+async def test_calls_mapped_to_remoting_requests_are_authorized(tmp_path, method):
     credentials = make_credentials("root")
     path = tmp_path / "credentials.toml"
     write_credentials(path, credentials)

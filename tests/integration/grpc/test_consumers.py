@@ -1,4 +1,4 @@
-"""Consumers of 5.x clients over real sockets: what they get, end, and get again."""
+"""gRPC consumers over real sockets: receive, ack, redelivery and dead-lettering."""
 
 import asyncio
 import json
@@ -47,7 +47,7 @@ def bodies(messages):
     return sorted(message.body for message in messages)
 
 
-def test_received_once_from_all_queues_and_acknowledged(tmp_path):
+def test_messages_of_all_queues_are_received_once_and_acked(tmp_path):
     async def scenario(broker, client, consumer):
         for number in range(4):
             await client.send("t", b"%d" % number, queue_id=number % 2, properties={"TAGS": "a"})
@@ -63,7 +63,7 @@ def test_received_once_from_all_queues_and_acknowledged(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_what_is_not_acknowledged_comes_again_with_another_handle(tmp_path):
+def test_unacked_message_is_redelivered_with_a_new_handle(tmp_path):
     async def scenario(_broker, client, consumer):
         await client.send("t", b"x")
         (first,) = await consumer.receive(invisible_s=0.3)
@@ -76,7 +76,7 @@ def test_what_is_not_acknowledged_comes_again_with_another_handle(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_a_changed_time_gives_a_new_handle_and_another_delivery(tmp_path):
+def test_changing_invisibility_renews_the_handle_and_zero_redelivers(tmp_path):
     async def scenario(_broker, client, consumer):
         await client.send("t", b"x")
         (message,) = await consumer.receive()
@@ -111,7 +111,7 @@ def test_filters_by_tag_and_by_sql(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_a_message_that_fails_too_often_is_dead(tmp_path):
+def test_message_is_dead_lettered_after_the_last_attempt(tmp_path):
     async def scenario(_broker, client, consumer):
         await set_group(client, retryMaxTimes=1)
         await client.send("t", b"x")
@@ -130,7 +130,7 @@ def test_a_message_that_fails_too_often_is_dead(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_a_consumer_gives_a_message_up(tmp_path):
+def test_consumer_forwards_a_message_to_the_dead_letter_queue(tmp_path):
     async def scenario(broker, client, consumer):
         await client.send("t", b"x", properties={"UNIQ_KEY": "ID1"})
         (message,) = await consumer.receive()
@@ -142,7 +142,7 @@ def test_a_consumer_gives_a_message_up(tmp_path):
             delivery_attempt=3,
             max_delivery_attempts=3,
         )
-        for _ in range(2):  # clients repeat it until they hear of its success
+        for _ in range(2):  # clients retry until they get a success response
             assert (await consumer.one(request)).status.code == Code.OK
         (letter,) = await letters_of(client)
         assert (letter.unique_key, letter.reconsume_times) == ("ID1", 3)
@@ -153,7 +153,7 @@ def test_a_consumer_gives_a_message_up(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_what_is_about_to_be_given_out_again_is_not_buried(tmp_path):
+def test_message_due_for_redelivery_is_not_dead_lettered(tmp_path):
     async def scenario(_broker, client, consumer):
         await client.send("t", b"x")
         (message,) = await consumer.receive(invisible_s=1)
@@ -162,7 +162,7 @@ def test_what_is_about_to_be_given_out_again_is_not_buried(tmp_path):
             topic=pb.Resource(name="t"),
             receipt_handle=message.system_properties.receipt_handle,
         )
-        # The client goes on with its queue; the message is up to who gets it next.
+        # The client continues with its queue, and the next receiver handles the message.
         assert (await consumer.one(request)).status.code == Code.OK
         (again,) = await consumer.receive(poll_s=5)
         assert again.system_properties.delivery_attempt == 2
@@ -171,7 +171,7 @@ def test_what_is_about_to_be_given_out_again_is_not_buried(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_what_remoting_members_have_handed_back_comes_first(tmp_path):
+def test_messages_sent_back_by_remoting_consumers_come_first(tmp_path):
     async def scenario(_broker, client, consumer):
         await client.heartbeat("old", "g", {"t": "*"})
         sent = await client.send("t", b"failed")
@@ -192,7 +192,7 @@ def test_what_remoting_members_have_handed_back_comes_first(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_handles_of_others(tmp_path):
+def test_foreign_and_malformed_receipt_handles_are_rejected(tmp_path):
     async def scenario(_broker, client, consumer):
         await client.create_topic("u")
         await client.send("t", b"x")
@@ -211,7 +211,7 @@ def test_handles_of_others(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_refusals_say_why(tmp_path):
+def test_rejected_receive_reports_the_reason(tmp_path):
     async def scenario(_broker, _client, consumer):
         (answer,) = await consumer.call(consumer.receive_request(invisible_s=0))
         assert answer.status.code == Code.ILLEGAL_INVISIBLE_TIME
@@ -226,7 +226,7 @@ def test_refusals_say_why(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_a_long_poll_ends_with_the_message_or_in_time_for_the_client(tmp_path):
+def test_long_poll_returns_on_a_message_or_before_the_deadline(tmp_path):
     async def scenario(_broker, client, consumer):
         waiting = asyncio.create_task(consumer.receive(poll_s=30))
         await asyncio.sleep(0.1)
@@ -251,12 +251,12 @@ def test_a_long_poll_ends_with_the_message_or_in_time_for_the_client(tmp_path):
         pytest.param(None, math.inf, 20, id="no deadline"),
     ],
 )
-def test_how_long_clients_wait(asked_s, remaining_s, waits_s):
+def test_poll_time_depends_on_the_request_and_the_deadline(asked_s, remaining_s, waits_s):
     asked = None if asked_s is None else pb.Duration(seconds=asked_s)
     assert poll_time_s(asked, remaining_s) == waits_s
 
 
-def test_a_client_that_gives_up_takes_no_messages(tmp_path):
+def test_cancelled_receive_takes_no_messages(tmp_path):
     async def scenario(_broker, client, consumer):
         call = consumer.connection.begin(
             "/apache.rocketmq.v2.MessagingService/ReceiveMessage", consumer.metadata, 30
@@ -273,7 +273,7 @@ def test_a_client_that_gives_up_takes_no_messages(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_in_order_the_same_attempt_gets_the_same_again(tmp_path):
+def test_ordered_receive_with_the_same_attempt_id_is_idempotent(tmp_path):
     async def scenario(_broker, client, consumer):
         await set_group(client, consumeMessageOrderly=True)
         for number in range(4):
@@ -292,7 +292,7 @@ def test_in_order_the_same_attempt_gets_the_same_again(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_assignments(tmp_path):
+def test_assignments_depend_on_ordering_and_topic_permission(tmp_path):
     async def scenario(_broker, client, consumer):
         request = pb.QueryAssignmentRequest(
             topic=pb.Resource(name="t"), group=pb.Resource(name="g")
@@ -309,7 +309,7 @@ def test_assignments(tmp_path):
     with_consumer(tmp_path, scenario)
 
 
-def test_a_push_consumer_keeps_its_message_until_it_is_gone(tmp_path, monkeypatch):
+def test_push_consumer_keeps_its_lease_until_it_disconnects(tmp_path, monkeypatch):
     monkeypatch.setattr(lease_renewal, "GONE_S", 0.5)
 
     async def scenario(broker, client, consumer):
@@ -334,7 +334,7 @@ def test_a_push_consumer_keeps_its_message_until_it_is_gone(tmp_path, monkeypatc
     with_consumer(tmp_path, scenario)
 
 
-def test_messages_for_a_client_that_went_before_its_answer_come_again_soon(tmp_path):
+def test_messages_are_released_if_client_leaves_before_the_response(tmp_path):
     async def scenario(broker, client, consumer):
         popper = Popper(client, "t")
         propose, held = broker.raft.propose, []
@@ -362,7 +362,7 @@ def test_messages_for_a_client_that_went_before_its_answer_come_again_soon(tmp_p
     with_consumer(tmp_path, scenario)
 
 
-def test_offsets_and_reading_without_taking(tmp_path):
+def test_pull_and_offset_calls(tmp_path):
     async def scenario(_broker, client, consumer):
         for number in range(3):
             await client.send("t", b"%d" % number)

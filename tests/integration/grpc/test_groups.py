@@ -1,4 +1,4 @@
-"""5.x clients and several broker groups."""
+"""gRPC routes and message recall across several broker groups."""
 
 import time
 
@@ -19,7 +19,7 @@ def way(queue):
     return f"{address.host}:{address.port}"
 
 
-async def test_every_group_is_in_the_route_and_recalls_what_another_holds():
+async def test_route_lists_live_broker_groups_and_recall_crosses_them():
     async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
         await cluster.create_topic("t", queue_count=2)
         async with connected(cluster.grpc.split(";")[0]) as client:
@@ -62,7 +62,7 @@ async def test_every_group_is_in_the_route_and_recalls_what_another_holds():
             await until(one_left, "nobody is sent to the group that is gone", 30)
 
 
-async def test_a_topic_of_another_group_only_says_what_it_takes():
+async def test_route_has_message_types_of_a_topic_in_another_broker_group():
     async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
         [other] = cluster.cluster.replicas("broker-b")
         admin = TestClient(cluster.cluster.address(other))

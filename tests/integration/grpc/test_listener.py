@@ -1,4 +1,4 @@
-"""The broker's gRPC port: where it is, who is told, and what it costs before anybody comes."""
+"""The broker's gRPC listener: binding, advertised address, lazy loading and TLS."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 HEARTBEAT = "/apache.rocketmq.v2.MessagingService/Heartbeat"
 
 
-def test_a_broker_answers_5_x_clients_until_it_stops(tmp_path, caplog):
+def test_broker_serves_grpc_clients_until_it_stops(tmp_path, caplog):
     async def main():
         async with single_broker(tmp_path, grpc_port=0) as (broker, _):
             port = broker.grpc_port
@@ -45,7 +45,7 @@ def test_a_broker_answers_5_x_clients_until_it_stops(tmp_path, caplog):
     run(main)
 
 
-def test_clients_are_told_the_advertised_address(tmp_path):
+def test_advertised_address_overrides_the_listen_address(tmp_path):
     async def main():
         settings = {"grpc_port": 0, "grpc_advertised_address": "queue.example:8081"}
         async with single_broker(tmp_path, **settings) as (broker, _):
@@ -54,7 +54,7 @@ def test_clients_are_told_the_advertised_address(tmp_path):
     run(main)
 
 
-def test_a_taken_port_ends_the_start_and_is_named(tmp_path):
+def test_port_in_use_fails_startup_and_names_the_setting(tmp_path):
     async def main():
         [entry], [port] = replica_entries(1), free_ports(1)
         async with single_broker(tmp_path / "first", grpc_port=port):
@@ -65,13 +65,13 @@ def test_a_taken_port_ends_the_start_and_is_named(tmp_path):
     run(main)
 
 
-def test_a_broker_loads_no_protobuf_by_itself():
-    """5 MB that only those pay who have such clients."""
+def test_importing_the_broker_does_not_import_protobuf():
+    """Protobuf costs 5 MB, which only brokers with gRPC clients should pay."""
     program = "import sys, broker.server; sys.exit('google.protobuf' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_a_cluster_of_an_earlier_version_gets_ports_for_grpc(tmp_path):
+def test_cluster_from_an_earlier_version_gets_grpc_ports(tmp_path):
     layout = plan(ClusterSpec(replicas=1, port_base=free_port_base(4)))
     [group] = layout.groups
     [replica] = group.replicas
@@ -91,7 +91,7 @@ def test_a_cluster_of_an_earlier_version_gets_ports_for_grpc(tmp_path):
         run(main)
 
 
-def test_half_of_the_clients_speak_tls_by_default_and_find_the_same_port(tmp_path):
+def test_one_port_serves_tls_and_plaintext_by_default(tmp_path):
     async def main():
         async with single_broker(tmp_path, grpc_port=0) as (broker, _):
             context = ssl.create_default_context()
@@ -107,7 +107,7 @@ def test_half_of_the_clients_speak_tls_by_default_and_find_the_same_port(tmp_pat
     run(main)
 
 
-def test_who_speaks_plain_text_where_only_tls_is_taken_is_told_so(tmp_path):
+def test_plaintext_client_gets_an_error_when_tls_is_enforced(tmp_path):
     async def main():
         settings = {"grpc_port": 0, "tls": {"mode": "enforcing"}}
         async with single_broker(tmp_path, **settings) as (broker, _):

@@ -1,4 +1,4 @@
-"""Consumers of 5.x clients that are connected to one replica while others lead."""
+"""gRPC consumers connected to a follower, including across leader failover."""
 
 import asyncio
 import hmac
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 
 def signature_of(user):
-    """What the calls of a user say."""
+    """Return the signed call metadata of a user."""
     date = "20260102T030405Z"
     signature = hmac.digest(user.secret_key.encode(), date.encode(), "sha1").hex()
     fields = f"Credential={user.access_key}, SignedHeaders=x-mq-date-time, Signature={signature}"
@@ -32,7 +32,7 @@ async def log_in(client, user):
 
 
 def with_follower(tmp_path, scenario, user=None, **changes):
-    """Runs a scenario with three brokers and a consumer that is connected to one that follows."""
+    """Run a scenario with three brokers and a consumer connected to a follower."""
 
     async def run():
         async with broker_group(tmp_path, grpc_port=0, **changes) as brokers:
@@ -54,13 +54,13 @@ def with_follower(tmp_path, scenario, user=None, **changes):
 
 
 async def lose(brokers, leader):
-    """Takes the leader away as a killed process goes; returns the next one."""
+    """Crash the leader and return its successor."""
     del brokers[leader.config.replica_id]
     await leader.crash()
     return await serving_leader(brokers)
 
 
-def test_a_long_poll_survives_its_leader(tmp_path):
+def test_long_poll_survives_leader_failover(tmp_path):
     async def scenario(brokers, leader, client, consumer):
         waiting = asyncio.create_task(consumer.receive(poll_s=15))
         await asyncio.sleep(0.2)
@@ -75,7 +75,7 @@ def test_a_long_poll_survives_its_leader(tmp_path):
     with_follower(tmp_path, scenario)
 
 
-def test_the_next_leader_keeps_what_a_living_consumer_has(tmp_path):
+def test_new_leader_keeps_the_leases_of_a_live_consumer(tmp_path):
     async def scenario(brokers, leader, client, consumer):
         assert (await client.send("t", b"x")).code == 0
         (message,) = await consumer.receive(auto_renew=True)
@@ -91,7 +91,7 @@ def test_the_next_leader_keeps_what_a_living_consumer_has(tmp_path):
     with_follower(tmp_path, scenario)
 
 
-def test_a_leader_hears_of_a_consumer_that_left_another_replica(tmp_path):
+def test_leader_learns_that_a_consumer_left_a_follower(tmp_path):
     async def scenario(_brokers, leader, client, consumer):
         assert (await client.send("t", b"x")).code == 0
         await consumer.receive(auto_renew=True)
@@ -104,7 +104,7 @@ def test_a_leader_hears_of_a_consumer_that_left_another_replica(tmp_path):
     with_follower(tmp_path, scenario)
 
 
-def test_replicas_speak_of_consumers_where_a_cluster_has_users(tmp_path):
+def test_followers_report_consumers_when_authentication_is_enabled(tmp_path):
     async def scenario(_brokers, leader, client, consumer):
         assert (await client.send("t", b"x")).code == 0
         (message,) = await consumer.receive(auto_renew=True)

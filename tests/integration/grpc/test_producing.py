@@ -1,4 +1,4 @@
-"""What 5.x clients say before and while they send, against real broker groups."""
+"""gRPC sends, transactions and telemetry against real broker groups."""
 
 import asyncio
 import time
@@ -27,7 +27,7 @@ TOPIC = pb.Resource(name="t")
 
 
 async def stored(broker, topic="t", queues=8):
-    """A topic's messages, by queue."""
+    """Return a topic's messages by queue id."""
     client = TestClient(broker.address)
     found = {}
     for queue_id in range(queues):
@@ -45,7 +45,7 @@ async def bodies(broker, topic="t"):
 # --- sending ------------------------------------------------------------------------------------
 
 
-async def test_messages_of_every_type_are_stored_as_other_clients_read_them(tmp_path):
+async def test_normal_and_fifo_messages_are_readable_over_remoting(tmp_path):
     async with grpc_group(tmp_path) as (brokers, leader):
         one, _ = followers(brokers, leader)
         for number, broker in enumerate((leader, one)):
@@ -68,7 +68,7 @@ async def test_messages_of_every_type_are_stored_as_other_clients_read_them(tmp_
         assert [b"0", b"1", b"2", b"3"] * 2 in ordered
 
 
-async def test_a_repeated_id_is_stored_once_through_the_death_of_the_leader(tmp_path):
+async def test_duplicate_id_is_stored_once_across_leader_failover(tmp_path):
     async with grpc_group(tmp_path) as (brokers, leader):
         one, _ = followers(brokers, leader)
         async with connected(address_of(one)) as client, connected(address_of(leader)) as other:
@@ -81,7 +81,7 @@ async def test_a_repeated_id_is_stored_once_through_the_death_of_the_leader(tmp_
             assert await bodies(successor) == [b"x"]
 
 
-async def test_what_is_refused_says_why_and_the_rest_is_stored(tmp_path):
+async def test_invalid_messages_are_rejected_and_valid_ones_stored(tmp_path):
     async with grpc_group(tmp_path, 1) as (_, leader):
         admin = TestClient(leader.address)
         header = {"topic": "f", "attributes": "+message.type=FIFO", "readQueueNums": 1}
@@ -107,7 +107,7 @@ async def test_what_is_refused_says_why_and_the_rest_is_stored(tmp_path):
             assert list(queue.accept_message_types) == [MessageType.FIFO]
 
 
-async def test_a_delayed_message_can_be_recalled_anywhere(tmp_path):
+async def test_delayed_message_can_be_recalled_through_another_replica(tmp_path):
     async with grpc_group(tmp_path) as (brokers, leader):
         one, two = followers(brokers, leader)
         due = pb.Timestamp(seconds=int(time.time()) + 3600)
@@ -134,7 +134,7 @@ def publishing(*topics):
     return pb.Settings(client_type=ClientType.PRODUCER, publishing=pb.Publishing(topics=resources))
 
 
-async def test_a_transaction_ends_as_its_producer_says_or_is_asked(tmp_path):
+async def test_transaction_ends_on_request_or_after_a_status_check(tmp_path):
     timing = {"immunity_s": 0.5, "check_interval_s": 0.5}
     async with grpc_group(tmp_path, transactions=timing) as (brokers, leader):
         one, two = followers(brokers, leader)
@@ -157,7 +157,7 @@ async def test_a_transaction_ends_as_its_producer_says_or_is_asked(tmp_path):
             )
             answer = await end(dropped, TransactionResolution.ROLLBACK)
             assert answer.status.code == Code.OK
-            for _ in range(2):  # saying it again changes nothing
+            for _ in range(2):  # the commit is idempotent
                 answer = await end(committed, TransactionResolution.COMMIT)
                 assert answer.status.code == Code.OK
             answer = await end(committed, TransactionResolution.ROLLBACK)
@@ -221,7 +221,7 @@ async def test_every_client_gets_complete_settings(tmp_path, language):
                 assert not subscription.fifo
 
 
-async def test_a_consumer_is_a_member_and_can_be_asked_through_every_replica(tmp_path):
+async def test_consumer_on_a_follower_serves_admin_requests_to_the_leader(tmp_path):
     async with grpc_group(tmp_path) as (brokers, leader):
         one, _ = followers(brokers, leader)
         async with (
@@ -276,7 +276,7 @@ async def test_a_consumer_is_a_member_and_can_be_asked_through_every_replica(tmp
         ),
     ],
 )
-async def test_a_client_that_cannot_be_served_is_told_why(tmp_path, settings, code):
+async def test_invalid_settings_are_rejected_with_a_status(tmp_path, settings, code):
     async with (
         grpc_group(tmp_path, 1) as (_, leader),
         connected(address_of(leader)) as client,
@@ -288,7 +288,7 @@ async def test_a_client_that_cannot_be_served_is_told_why(tmp_path, settings, co
             await stream.hear()
 
 
-async def test_clients_leave_a_replica_that_stops(tmp_path):
+async def test_stopping_replica_tells_clients_to_reconnect(tmp_path):
     async with (
         grpc_group(tmp_path) as (brokers, leader),
         connected(address_of(leader)) as client,
@@ -302,7 +302,7 @@ async def test_clients_leave_a_replica_that_stops(tmp_path):
         await stopping
 
 
-async def test_a_client_without_a_name_or_settings_is_served(tmp_path):
+async def test_client_without_id_or_settings_is_served(tmp_path):
     async with (
         grpc_group(tmp_path, 1) as (_, leader),
         connected(address_of(leader)) as client,

@@ -1,4 +1,4 @@
-"""Where 5.x clients are sent, by real broker groups."""
+"""QueryRoute against real broker groups."""
 
 import ssl
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 TOPIC = pb.Resource(name="t")
 
 
-async def test_a_route_is_the_same_wherever_it_is_asked_for(tmp_path):
+async def test_every_replica_returns_the_same_route(tmp_path):
     async with grpc_group(tmp_path) as (brokers, leader):
         admin = TestClient(leader.address)
         await admin.create_topic("t", 3)
@@ -70,7 +70,7 @@ async def test_a_route_waits_for_an_election(tmp_path):
             assert entry.status.code == Code.OK
 
 
-async def test_topics_that_are_not_there_or_not_for_clients(tmp_path):
+async def test_missing_invalid_and_forbidden_topics_are_rejected(tmp_path):
     async with grpc_group(tmp_path, 1, auto_create_topics=False) as (_, leader):
         admin = TestClient(leader.address)
         await admin.create_topic("closed", permission=0)

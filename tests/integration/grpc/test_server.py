@@ -1,4 +1,4 @@
-"""The gRPC server over real sockets: calls of every kind, bad input, greed, silence and an end."""
+"""The gRPC server over real sockets: calls, bad input, limits, timeouts and shutdown."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def warnings_of(caplog):
 # --- calls --------------------------------------------------------------------------------------
 
 
-def test_calls_of_every_size_side_by_side(fast_loop):
+def test_concurrent_calls_of_every_size(fast_loop):
     async def main():
         service = EchoService()
         async with serving_grpc(service) as server:
@@ -74,8 +74,8 @@ def test_calls_of_every_size_side_by_side(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_a_crowd_of_calls_leaves_room_for_others_in_each_turn(fast_loop, monkeypatch):
-    """Whoever sends thousands of calls at once does not hold up the loop, nor another client."""
+def test_calls_per_loop_iteration_are_limited(fast_loop, monkeypatch):
+    """Thousands of concurrent calls block neither the event loop nor another client."""
 
     async def main():
         service = EchoService()
@@ -101,7 +101,7 @@ def test_a_crowd_of_calls_leaves_room_for_others_in_each_turn(fast_loop, monkeyp
     run(main, fast_loop=fast_loop)
 
 
-def test_an_answer_of_many_messages_and_one_that_comes_later(fast_loop):
+def test_deferred_streaming_response(fast_loop):
     def answer(call, message):
         def later():
             for number in range(int(message)):
@@ -121,7 +121,7 @@ def test_an_answer_of_many_messages_and_one_that_comes_later(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_a_conversation():
+def test_bidirectional_stream():
     async def main():
         async with serving_grpc(EchoService()) as server:
             client = await connect("127.0.0.1", server.port)
@@ -165,15 +165,15 @@ def test_an_error_has_its_status_and_text():
     run(main)
 
 
-def test_who_gives_up_is_not_answered():
+def test_cancelled_expired_and_disconnected_calls_are_closed():
     async def main():
         service = EchoService(lambda call, message: None)
         async with serving_grpc(service) as server:
             client = await connect("127.0.0.1", server.port)
-            with pytest.raises(RequestTimeoutError):  # the client resets the stream then
+            with pytest.raises(RequestTimeoutError):  # the client resets the stream
                 await client.call(SAY, b"1", timeout_s=0.05)
             await until(lambda: len(service.closed) == 1)
-            silent = client.begin(SAY, timeout_s=0.05)  # the server looks after the time itself
+            silent = client.begin(SAY, timeout_s=0.05)  # the server enforces the deadline
             silent.write(b"2")
             silent.half_close()
             with pytest.raises(GrpcError, match="DEADLINE_EXCEEDED"):
@@ -187,7 +187,7 @@ def test_who_gives_up_is_not_answered():
             with pytest.raises(ConnectionLostError):
                 await anext(call)
             await until(lambda: len(service.closed) == 3 and len(service.lost) == 1)
-            for call, message in service.calls:  # late answers go nowhere
+            for call, message in service.calls:  # late responses are dropped
                 call.write(message)
                 call.reply(message)
             assert server.inflight_bytes == 0
@@ -195,8 +195,8 @@ def test_who_gives_up_is_not_answered():
     run(main)
 
 
-def test_a_service_hears_that_an_answer_was_not_taken():
-    """A message that a client has not got is wanted back soon."""
+def test_service_is_notified_of_a_reset_after_the_response():
+    """A message that the client did not receive must be redelivered soon."""
 
     async def main():
         service = EchoService(lambda call, message: (call.write(message), call.end()))
@@ -276,9 +276,9 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_who_breaks_the_protocol_is_told_why_and_nobody_else_suffers(name, caplog, monkeypatch):
+def test_protocol_error_sends_goaway_to_that_connection_only(name, caplog, monkeypatch):
     data, code = BROKEN[name]
-    monkeypatch.setattr("dledger.grpc.server._LOOK_S", 60)  # what comes counts for one second
+    monkeypatch.setattr("dledger.grpc.server._LOOK_S", 60)  # count all frames in one rate window
 
     async def main():
         async with serving_grpc(EchoService()) as server:
@@ -318,7 +318,7 @@ def test_a_malformed_request_ends_its_call_only(name):
     run(main)
 
 
-def test_too_much_metadata_costs_its_call_only():
+def test_oversized_metadata_fails_only_its_call():
     async def main():
         async with serving_grpc(EchoService()) as server, raw_http2(server) as peer:
             block = header_block([*request_fields(), ("x-long", "x" * 40_000)])
@@ -334,7 +334,7 @@ def test_too_much_metadata_costs_its_call_only():
     run(main)
 
 
-def test_other_clients_of_http_2_get_a_status_of_http():
+def test_non_grpc_http2_request_gets_an_http_status():
     async def main():
         async with serving_grpc(EchoService()) as server, raw_http2(server) as peer:
             fields = [field for field in request_fields() if field[0] != "content-type"]
@@ -355,7 +355,7 @@ def test_other_clients_of_http_2_get_a_status_of_http():
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc", "TLS"),
     ],
 )
-def test_who_speaks_another_protocol_is_named_in_one_line(data, said, caplog):
+def test_other_protocol_is_identified_in_one_warning(data, said, caplog):
     async def main():
         async with serving_grpc(EchoService()) as server, raw_http2(server, greet=False) as peer:
             peer.writer.write(data)
@@ -366,7 +366,7 @@ def test_who_speaks_another_protocol_is_named_in_one_line(data, said, caplog):
     assert said in record.getMessage()
 
 
-def test_a_greeting_in_pieces():
+def test_preface_may_arrive_in_pieces():
     async def main():
         async with serving_grpc(EchoService()) as server, raw_http2(server, greet=False) as peer:
             for byte in PREFACE + encode_frame(FrameType.SETTINGS, 0, 0):
@@ -382,7 +382,7 @@ def test_a_greeting_in_pieces():
 # --- limits -------------------------------------------------------------------------------------
 
 
-def test_thousands_of_calls_that_wait_or_never_send():
+def test_thousands_of_idle_calls_do_not_block_other_clients():
     async def main():
         waiting = []
         service = EchoService(lambda call, message: waiting.append(call))
@@ -412,7 +412,7 @@ def test_thousands_of_calls_that_wait_or_never_send():
     run(main)
 
 
-def test_one_call_too_many_is_refused_and_certainly_not_done():
+def test_call_over_the_limit_gets_refused_stream_and_is_not_run():
     async def main():
         service = EchoService(lambda call, message: None)
         async with (
@@ -428,7 +428,7 @@ def test_one_call_too_many_is_refused_and_certainly_not_done():
     run(main)
 
 
-def test_requests_take_no_more_room_than_they_may():
+def test_in_flight_request_bytes_are_limited():
     async def main():
         service = EchoService(lambda call, message: None)
         async with serving_grpc(service, inflight_bytes_max=1_000_000) as server:
@@ -449,7 +449,7 @@ def test_requests_take_no_more_room_than_they_may():
     run(main)
 
 
-def test_an_answer_waits_for_a_slow_client_within_limits():
+def test_responses_for_a_slow_client_are_buffered_up_to_a_limit():
     async def main():
         service = EchoService(lambda call, message: (call.write(bytes(int(message))), call.end()))
         async with (
@@ -472,7 +472,7 @@ def test_an_answer_waits_for_a_slow_client_within_limits():
     run(main)
 
 
-def test_a_connection_too_many_is_told_so():
+def test_connection_over_the_limit_is_rejected_with_the_reason():
     async def main():
         async with serving_grpc(EchoService(), connections_max=1) as server:
             client = await connect("127.0.0.1", server.port)
@@ -489,7 +489,7 @@ def test_a_connection_too_many_is_told_so():
     run(main)
 
 
-def test_silence_ends_a_connection_but_not_one_whose_client_answers(monkeypatch):
+def test_idle_timeout_closes_only_connections_that_ignore_pings(monkeypatch):
     monkeypatch.setattr("dledger.grpc.server._LOOK_S", 0.01)
     monkeypatch.setattr(server_connection, "GREETING_TIMEOUT_S", 30)
 
@@ -502,28 +502,28 @@ def test_silence_ends_a_connection_but_not_one_whose_client_answers(monkeypatch)
             async with raw_http2(server) as silent, raw_http2(server, greet=False) as mute:
                 assert await silent.goaway() == (0, "nothing heard for 60 s")
                 assert await mute.receive() is None
-            call.write(b"still there")  # since it answers pings
+            call.write(b"still there")  # still open because the client responds to pings
             assert await anext(call) == b"still there"
             alive.close()
 
     run(main)
 
 
-# --- life ---------------------------------------------------------------------------------------
+# --- lifecycle ----------------------------------------------------------------------
 
 
-def test_an_orderly_end_lets_calls_finish():
+def test_graceful_stop_lets_unary_calls_finish():
     async def main():
         waiting = []
         service = EchoService(lambda call, message: waiting.append(call))
         server = new_server(service)
-        port = free_port()  # nobody else's when it is closed
+        port = free_port()  # not reused by others after the close
         await server.start("127.0.0.1", port)
         client = await connect("127.0.0.1", port)
         answer = asyncio.ensure_future(client.call(SAY, b"?"))
         chat = client.begin(CHAT)
         await until(lambda: waiting and len(service.calls) == 2)
-        stopping = asyncio.ensure_future(server.stop(60))  # for the answer, not for the chat
+        stopping = asyncio.ensure_future(server.stop(60))  # waits for the unary call only
         await until(lambda: not client.is_usable)
         waiting[0].reply(b"!")
         assert await answer == [b"!"]
@@ -538,7 +538,7 @@ def test_an_orderly_end_lets_calls_finish():
     run(main)
 
 
-def test_a_service_that_cannot_be_loaded_is_tried_again(caplog):
+def test_failed_service_load_is_retried(caplog):
     async def main():
         service, failures = EchoService(), [ImportError("no protobuf")]
 
@@ -562,7 +562,7 @@ def test_a_service_that_cannot_be_loaded_is_tried_again(caplog):
     assert "no protobuf" in caplog.text
 
 
-def test_a_taken_port_is_named():
+def test_port_in_use_names_the_setting():
     async def main():
         async with serving_grpc(EchoService()) as server:
             other = new_server(EchoService())
@@ -572,7 +572,7 @@ def test_a_taken_port_is_named():
     run(main)
 
 
-def test_more_calls_than_the_server_allows_are_refused_by_the_client():
+def test_client_enforces_the_servers_call_limit():
     async def main():
         service = EchoService(lambda call, message: None)
         async with serving_grpc(service, calls_per_connection_max=1) as server:
@@ -586,7 +586,7 @@ def test_more_calls_than_the_server_allows_are_refused_by_the_client():
     run(main)
 
 
-def test_a_deadline_may_be_far_away():
+def test_long_timeout_is_accepted_and_malformed_one_resets_the_stream():
     async def main():
         async with serving_grpc(EchoService()) as server, raw_http2(server) as peer:
             peer.call(1, b"x", grpc_timeout="99999999H")
@@ -602,7 +602,7 @@ def test_a_deadline_may_be_far_away():
     [(0x20, b"\0\0\0\0\x0f", b""), (0x28, b"\x03\0\0\0\0\x0f", bytes(3)), (0x08, b"\0", b"")],
     ids=["priority", "priority and padding", "padding"],
 )
-def test_headers_with_what_nobody_needs(flags, before, behind):
+def test_priority_and_padding_in_headers_are_ignored(flags, before, behind):
     async def main():
         async with serving_grpc(EchoService()) as server, raw_http2(server) as peer:
             block = before + header_block(request_fields()) + behind
@@ -613,8 +613,8 @@ def test_headers_with_what_nobody_needs(flags, before, behind):
     run(main)
 
 
-def test_a_peer_without_a_table_for_header_fields():
-    """Some decoders insist on being told that it is not used."""
+def test_header_table_size_zero_is_acknowledged_once():
+    """Some decoders require a table size update even if the table is unused."""
 
     async def main():
         async with serving_grpc(EchoService()) as server, raw_http2(server, greet=False) as peer:

@@ -1,4 +1,4 @@
-"""What usual tools ask of a server of gRPC: whether it can be used, and what it serves."""
+"""The broker's gRPC health and reflection services."""
 
 import asyncio
 import ssl
@@ -24,7 +24,7 @@ SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERV
 
 
 class Asking:
-    """A tool's connection."""
+    """A client for the health and reflection services."""
 
     def __init__(self, connection):
         self.connection = connection
@@ -59,9 +59,7 @@ async def tool(broker, context=None):
     return Asking(await connect("127.0.0.1", broker.grpc_port, context=context))
 
 
-async def test_probes_learn_whether_a_process_lives_and_whether_a_replica_is_ready(
-    tmp_path, monkeypatch
-):
+async def test_health_service_reports_liveness_and_readiness(tmp_path, monkeypatch):
     state = {"why": ""}
 
     async def why_not(_self):
@@ -80,7 +78,7 @@ async def test_probes_learn_whether_a_process_lives_and_whether_a_replica_is_rea
             state["why"] = "the group has no leader"
             assert HealthCheckResponse.FromString(await anext(watch)).status == NOT_SERVING
             assert await asking.status(SERVICE_NAME) == NOT_SERVING
-            assert await asking.status("") == SERVING  # who has no leader need not start anew
+            assert await asking.status("") == SERVING  # no leader is no reason to restart
             state["why"] = ""
             assert HealthCheckResponse.FromString(await anext(watch)).status == SERVING
         watch.cancel()
@@ -93,7 +91,7 @@ async def test_probes_learn_whether_a_process_lives_and_whether_a_replica_is_rea
         await asking.close()
 
 
-async def test_tools_learn_all_that_is_served(tmp_path):
+async def test_reflection_describes_all_services(tmp_path):
     async with single_broker(tmp_path, grpc_port=0) as (broker, _):
         asking = await tool(broker)
         listed = (await asking.reflect(list_services="*")).list_services_response.service
@@ -127,7 +125,7 @@ async def test_tools_learn_all_that_is_served(tmp_path):
         await asking.close()
 
 
-async def test_where_there_are_users_probes_need_none_and_tools_do(tmp_path):
+async def test_reflection_requires_authentication_but_health_does_not(tmp_path):
     credentials = make_credentials("root")
     path = tmp_path / "credentials.toml"
     write_credentials(path, credentials)

@@ -1,4 +1,4 @@
-"""Options are set on sockets that may have been closed a moment ago."""
+"""Setting socket options on a socket that has just been closed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.waiting import until
     [reset, lambda transport: keep_alive(transport.get_extra_info("socket"), 10)],
     ids=["reset", "keep_alive"],
 )
-def test_a_closed_socket_is_no_error(use, fast_loop):
+def test_setting_options_on_a_closed_socket_does_not_raise(use, fast_loop):
     async def main():
         async with serving(ScriptedHandler()) as (server, _):
             loop = asyncio.get_running_loop()

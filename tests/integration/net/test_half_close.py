@@ -1,4 +1,4 @@
-"""Closing does not fail when the peer has just gone, and the event loop has not noticed yet."""
+"""Closing a connection before the event loop notices that the peer has disconnected."""
 
 import asyncio
 import socket
@@ -36,7 +36,7 @@ def cut(peer, resets):
     peer.close()
 
 
-def test_a_client_whose_server_has_gone(certificates, resets, fast_loop):
+def test_client_closes_after_the_server_disconnects(certificates, resets, fast_loop):
     def accept(listener):
         listener.settimeout(DEADLINE_S)
         peer, _ = listener.accept()
@@ -60,7 +60,7 @@ def test_a_client_whose_server_has_gone(certificates, resets, fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_a_server_whose_client_has_gone(certificates, resets, fast_loop):
+def test_server_closes_after_the_client_disconnects(certificates, resets, fast_loop):
     def connect(port):
         peer = socket.create_connection((HOST, port), DEADLINE_S)
         if certificates is not None:
@@ -84,14 +84,14 @@ def test_a_server_whose_client_has_gone(certificates, resets, fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_a_grpc_server_whose_client_has_gone(resets, fast_loop):
+def test_grpc_server_closes_after_the_client_disconnects(resets, fast_loop):
     async def main():
         async with serving_grpc(EchoService()) as server:
             peer = socket.create_connection((HOST, server.port))
             peer.sendall(PREFACE + encode_frame(FrameType.SETTINGS, 0, 0, b""))
             (connection,) = await until(lambda: server.connections, "it is accepted")
             await until(lambda: connection._is_greeted, "it is greeted")
-            await asyncio.to_thread(peer.recv, 65_536)  # unread bytes would make it reset
+            await asyncio.to_thread(peer.recv, 65_536)  # unread bytes would cause a reset
             cut(peer, resets)
             connection.close()
             await until(lambda: not server.connections, "it is forgotten")

@@ -1,4 +1,4 @@
-"""A peer that has gone without a word is noticed within seconds, on real links."""
+"""TCP keepalive: an unreachable peer is detected within seconds on real links."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from jepsen_tests.hosts.network import CONTROL, NamespaceNetwork
 from tests.support.hosts import network_of
 
 SILENT_S = 2.0
-PATIENCE_S = 60.0  # without it, TCP alone takes a quarter of an hour or for ever
+PATIENCE_S = 60.0  # without keepalive, TCP takes 15 minutes or never notices
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def network() -> Iterator[NamespaceNetwork]:
 
 
 @pytest.mark.parametrize("sends", [False, True], ids=["idle", "with unconfirmed bytes"])
-def test_a_silent_end_is_noticed(network: NamespaceNetwork, sends: bool) -> None:
+def test_unreachable_peer_is_detected(network: NamespaceNetwork, sends: bool) -> None:
     inside = NamespaceThread(Path("/run/netns") / network.namespace("a"))
     address = (network.address("a"), 7000)
     listener = inside.call(lambda: socket.create_server(address))

@@ -1,4 +1,4 @@
-"""A server that stops while a peer connects leaves no socket behind, however far that has come."""
+"""Listener shutdown: no socket leaks, at any stage of accepting a connection."""
 
 import asyncio
 import contextlib
@@ -24,11 +24,11 @@ from tests.support.ports import HOST, free_port
 from tests.support.remoting_peers import ScriptedHandler, run
 from tests.support.waiting import until
 
-TURNS = range(8)  # accepting takes three of the loop's turns
+TURNS = range(8)  # accepting takes three loop iterations
 
 
 class Bare:
-    """A listener whose protocols refuse once it has been told to stop."""
+    """A minimal listener that aborts connections immediately after `stop`."""
 
     def __init__(self):
         self.is_stopped = False
@@ -106,21 +106,21 @@ class Metrics:
 
 
 def unclosed_after(party, turns, *, fast_loop):
-    """Stops so many turns after a peer has connected; returns what the collector complained of."""
+    """Connect, stop after some loop iterations, and return the resource warnings."""
 
     async def main():
-        port = free_port()  # nobody else's when it is closed
+        port = free_port()  # not reused by others after the close
         await party.start(port)
-        peer.connect((HOST, port))  # the kernel completes it at once
+        peer.connect((HOST, port))  # the kernel completes the handshake immediately
         for _ in range(turns):
             await asyncio.sleep(0)
         await party.stop()
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((HOST, port)).close()
 
-    gc.freeze()  # what other tests have left is not looked at
+    gc.freeze()  # ignore garbage left by other tests
     try:
-        # The peer stays: the server must not count on it to end the connection.
+        # The peer stays connected: the server must close the connection itself.
         with warnings.catch_warnings(record=True) as caught, socket.socket() as peer:
             warnings.simplefilter("always")
             run(main, fast_loop=fast_loop)
@@ -133,12 +133,12 @@ def unclosed_after(party, turns, *, fast_loop):
 @pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("party", [Bare, Raft, Remoting, Grpc, Metrics])
 @pytest.mark.parametrize("turns", TURNS)
-def test_nothing_accepted_is_left_behind(party, turns, fast_loop):
+def test_stop_leaks_no_accepted_socket(party, turns, fast_loop):
     assert unclosed_after(party(), turns, fast_loop=fast_loop) == []
 
 
 @pytest.mark.parametrize("kind", ["remoting", "grpc"])
-def test_refused_peers_that_stay_keep_only_a_few_descriptors(monkeypatch, kind):
+def test_lingering_rejected_peers_use_a_bounded_number_of_descriptors(monkeypatch, kind):
     monkeypatch.setattr(f"dledger.{kind}.server._REFUSED_MAX", 3)
     monkeypatch.setattr("dledger.remoting.server.REFUSE_S", 1000.0)
     monkeypatch.setattr("dledger.grpc.connection._CLOSE_TIMEOUT_S", 1000.0)
@@ -182,7 +182,7 @@ def client_hello():
 STRANGERS = {
     "silent": lambda: b"",
     "shaking hands": client_hello,
-    "refused": lambda: b"\x16\x03\x01\x00\x04oops",  # gets a moment to read why
+    "refused": lambda: b"\x16\x03\x01\x00\x04oops",  # lingers so the peer can read the alert
     "in its first frame": lambda: b"\x00\x00\x01\x00",
 }
 
@@ -197,9 +197,7 @@ STRANGERS = {
         if party is Remoting or stranger != "in its first frame"
     ],
 )
-def test_a_server_that_stops_closes_the_connections_of_strangers(
-    tmp_path, monkeypatch, party, stranger, fast_loop
-):
+def test_stop_closes_pending_connections(tmp_path, monkeypatch, party, stranger, fast_loop):
     monkeypatch.setattr("dledger.tls.stream._LINGER_S", 1000.0)
     tls = Certificates(tmp_path).section(mode="permissive")
     server, said = party(), STRANGERS[stranger]()
@@ -226,19 +224,20 @@ def test_a_server_that_stops_closes_the_connections_of_strangers(
 
 
 @pytest.mark.counts_turns
-def test_what_was_accepted_has_its_protocol_when_the_listener_is_closed():
+def test_accepted_sockets_have_a_protocol_when_the_listener_closes():
     made = []
     for turns in TURNS:
         bare = Bare()
         assert unclosed_after(bare, turns, fast_loop=False) == []
         assert bare.made == bare.made_when_closed
         made.append(bare.made)
-    # Too early, the kernel resets the peer; from then on each gets its `connection_made`.
+    # If the listener closes very early, the kernel resets the peer. After that point, every
+    # connection gets `connection_made`.
     assert made == sorted(made)
     assert made[-1] == 1
 
 
-def test_closing_twice_is_no_error():
+def test_closing_a_listener_is_idempotent():
     async def main():
         bare = Bare()
         await bare.start(0)

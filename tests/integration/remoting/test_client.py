@@ -1,4 +1,4 @@
-"""The client over real sockets: matching, deadlines, losses, and being asked itself."""
+"""The remoting client over real sockets: correlation, timeouts, limits and failures."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def fast_loop(request):
 
 
 class client_of:
-    """A client that is closed at the end."""
+    """A context manager that closes its client on exit."""
 
     def __init__(self, on_request=None, on_connection_lost=None, **config):
         self.client = RemotingClient(ClientConfig(**config), on_request, on_connection_lost)
@@ -47,7 +47,7 @@ class client_of:
         await self.client.close()
 
 
-def test_answers_find_their_requests_in_any_order(fast_loop):
+def test_responses_are_matched_to_requests_in_any_order(fast_loop):
     async def main():
         chance = random.Random(1)
         held = []
@@ -73,7 +73,7 @@ def test_answers_find_their_requests_in_any_order(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_credentials_that_cannot_be_read_leave_no_connection(tmp_path):
+def test_unreadable_credentials_leave_no_connection(tmp_path):
     async def main():
         unnamed = RemotingClient(credentials=lambda: read_credentials(tmp_path / "missing"))
         async with serving(ScriptedHandler(echo)) as (server, address), client_of() as client:
@@ -86,7 +86,7 @@ def test_credentials_that_cannot_be_read_leave_no_connection(tmp_path):
     run(main)
 
 
-def test_numbers_of_requests_wrap_around():
+def test_request_ids_wrap_around():
     async def main():
         async with serving(ScriptedHandler(echo)) as (_, address), client_of() as client:
             connection = await client.connect(address)
@@ -97,7 +97,7 @@ def test_numbers_of_requests_wrap_around():
     run(main)
 
 
-def test_a_request_without_an_answer_times_out_and_leaves_the_connection(fast_loop):
+def test_request_timeout_keeps_the_connection_open(fast_loop):
     async def main():
         handler = ScriptedHandler(lambda c, r: echo(c, r) if r.code != 1 else None)
         async with (
@@ -109,7 +109,7 @@ def test_a_request_without_an_answer_times_out_and_leaves_the_connection(fast_lo
                 await client.request(address, 1, timeout_s=0.05)
             assert not caught.value.definite
             await until(lambda: handler.requests)
-            echo(*handler.requests[0])  # the answer comes too late and is dropped
+            echo(*handler.requests[0])  # the late response is dropped
             assert (await client.request(address, 10, None, b"next")).body == b"next"
             assert len(server.connections) == 1
             assert client.connections[0]._inflight == 0
@@ -141,7 +141,7 @@ def test_a_lost_connection_fails_all_waiters_at_once(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_what_was_not_written_before_the_loss_certainly_did_not_happen():
+def test_request_not_written_before_disconnect_fails_definitely():
     async def main():
         handler = ScriptedHandler(echo)
         async with serving(handler) as (_, address), client_of() as client:
@@ -161,7 +161,7 @@ def test_concurrent_requests_share_one_attempt_to_connect(fast_loop):
         async with serving(handler) as (server, address), client_of() as client:
             waiters = [asyncio.ensure_future(client.request(address, 10)) for _ in range(20)]
             await asyncio.sleep(0)
-            waiters[0].cancel()  # must not take the connection from the others
+            waiters[0].cancel()  # must not cancel the shared attempt
             results = await asyncio.gather(*waiters, return_exceptions=True)
             assert isinstance(results[0], asyncio.CancelledError)
             assert [r.code for r in results[1:]] == [0] * 19
@@ -173,7 +173,7 @@ def test_concurrent_requests_share_one_attempt_to_connect(fast_loop):
 @pytest.mark.parametrize(
     "address", ["127.0.0.1:1", "nowhere.invalid:1", "", "host", ":1", "h:", "h:x", "h:70000", "h:²"]
 )
-def test_addresses_that_cannot_be_reached(address, fast_loop):
+def test_unreachable_and_invalid_addresses_fail_definitely(address, fast_loop):
     async def main():
         async with client_of(connect_timeout_s=5) as client:
             with pytest.raises(ConnectFailedError) as caught:
@@ -206,7 +206,7 @@ def test_a_server_that_does_not_accept_times_out():
     run(main)
 
 
-def test_oneway_requests_are_not_answered(fast_loop):
+def test_oneway_requests_get_no_response(fast_loop):
     async def main():
         handler = ScriptedHandler(echo)
         async with serving(handler) as (_, address), client_of() as client:
@@ -243,7 +243,7 @@ def test_requests_of_the_server_reach_the_client(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_a_client_that_takes_no_requests_says_so():
+def test_client_without_a_handler_responds_not_supported():
     async def main():
         async with serving(ScriptedHandler(echo)) as (server, address), client_of() as client:
             await client.connect(address)
@@ -255,7 +255,7 @@ def test_a_client_that_takes_no_requests_says_so():
     run(main)
 
 
-def test_requests_under_way_are_limited(fast_loop):
+def test_in_flight_requests_are_limited(fast_loop):
     async def main():
         handler = ScriptedHandler()
         async with serving(handler) as (_, address), client_of(inflight_max=2) as client:
@@ -281,7 +281,7 @@ def test_requests_under_way_are_limited(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_long_polls_hold_up_nothing_else():
+def test_long_polls_do_not_block_other_requests():
     async def main():
         handler = ScriptedHandler(lambda c, r: echo(c, r) if r.code == 34 else None)
         limits = {"inflight_max": 1, "polls_max": 3}
@@ -299,24 +299,24 @@ def test_long_polls_hold_up_nothing_else():
     run(main)
 
 
-def test_a_connection_that_stays_silent_is_given_up():
-    """Its peer may have lost it, and then never answers; a new connection would do."""
+def test_silent_connection_is_closed():
+    """The peer may have lost the connection; a new connection would work."""
 
     async def main():
         handler = ScriptedHandler(lambda c, r: echo(c, r) if r.code == 34 else None)
         async with serving(handler) as (_, address), client_of(silence_s=0.15) as client:
             first = await client.connect(address)
-            for _ in range(5):  # one answer is slow, others come
+            for _ in range(5):  # one response is slow while others arrive
                 waiting = asyncio.ensure_future(client.request(address, 10, timeout_s=0.2))
                 while not waiting.done():
                     await client.request(address, 34)
                     await asyncio.sleep(0.01)
                 assert type(waiting.exception()) is RequestTimeoutError
             assert client.connections == [first]
-            for _ in range(4):  # each alone is shorter than `silence_s`
+            for _ in range(4):  # each timeout is shorter than `silence_s`
                 with pytest.raises(RequestTimeoutError):
                     await client.request(address, 10, timeout_s=0.06)
-                if first.is_closing:  # the next one would have to connect in that short time
+                if first.is_closing:  # the timeout is too short to reconnect
                     break
             assert first.is_closing
             assert (await client.request(address, 34)).code == 0
@@ -324,8 +324,8 @@ def test_a_connection_that_stays_silent_is_given_up():
     run(main)
 
 
-def test_a_request_on_a_connection_that_was_given_up_does_not_arrive_later(fast_loop):
-    """The system keeps it here because the peer's window is full; else because packets get lost."""
+def test_request_on_an_aborted_connection_does_not_arrive_later(fast_loop):
+    """A full peer window keeps the request in the kernel, as packet loss would."""
     body = bytes(12_000)
 
     async def main():
@@ -353,7 +353,7 @@ def test_a_request_on_a_connection_that_was_given_up_does_not_arrive_later(fast_
     run(main, fast_loop=fast_loop)
 
 
-def test_those_who_wait_for_their_turn_hear_of_a_loss():
+def test_queued_requests_fail_when_the_connection_is_lost():
     async def main():
         handler = ScriptedHandler()
         async with serving(handler) as (_, address), client_of(inflight_max=1) as client:
@@ -371,7 +371,7 @@ def test_those_who_wait_for_their_turn_hear_of_a_loss():
 
 
 def test_large_bodies_in_both_directions_do_not_block_each_other(fast_loop):
-    """Both ends stop reading only when the other one can still go on."""
+    """Each end pauses reading only when the other end can still make progress."""
 
     async def main():
         handler = ScriptedHandler(echo)
@@ -392,7 +392,7 @@ def test_large_bodies_in_both_directions_do_not_block_each_other(fast_loop):
 def test_oneway_requests_wait_for_a_slow_server(fast_loop):
     async def main():
         config = {"write_high_water_bytes": 100_000, "request_timeout_s": 0.1}
-        with socket.create_server(("127.0.0.1", 0)) as silent:  # which never accepts
+        with socket.create_server(("127.0.0.1", 0)) as silent:  # never accepts
             address = f"127.0.0.1:{silent.getsockname()[1]}"
             async with client_of(**config) as client:
                 await client.connect(address)
@@ -404,7 +404,7 @@ def test_oneway_requests_wait_for_a_slow_server(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_what_cannot_be_sent_is_our_error():
+def test_unencodable_request_raises_local_protocol_error():
     async def main():
         async with serving(ScriptedHandler(echo)) as (_, address), client_of() as client:
             with pytest.raises(LocalProtocolError):
@@ -417,7 +417,7 @@ def test_what_cannot_be_sent_is_our_error():
     run(main)
 
 
-def test_garbage_from_a_server(fast_loop, caplog):
+def test_malformed_response_closes_the_connection(fast_loop, caplog):
     async def main():
         async def garbage(reader, writer):
             await reader.read(10)
@@ -437,7 +437,7 @@ def test_garbage_from_a_server(fast_loop, caplog):
     assert "malformed frame" in warning.getMessage()
 
 
-def test_close(fast_loop):
+def test_close_flushes_writes_and_fails_pending_requests(fast_loop):
     async def main():
         handler = ScriptedHandler()
         async with serving(handler) as (_, address):
@@ -458,7 +458,7 @@ def test_close(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_cancelled_requests_leave_nothing_behind():
+def test_cancelled_request_is_removed_from_the_connection():
     async def main():
         handler = ScriptedHandler()
         async with serving(handler) as (_, address), client_of() as client:
@@ -473,12 +473,12 @@ def test_cancelled_requests_leave_nothing_behind():
     run(main)
 
 
-def test_bad_limits_are_refused():
+def test_invalid_limits_are_rejected():
     with pytest.raises(ConfigError, match="inflight_max"):
         ClientConfig(inflight_max=0)
 
 
-def test_asking_calls_back_with_the_response_or_the_error(fast_loop):
+def test_callback_receives_the_response_or_the_error(fast_loop):
     async def main():
         handler = ScriptedHandler(lambda c, r: echo(c, r) if r.code == 10 else None)
         async with serving(handler) as (_, address), client_of() as client:
@@ -515,7 +515,7 @@ def test_asking_calls_back_with_the_response_or_the_error(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_nobody_is_ready_who_has_no_room(fast_loop):
+def test_connection_at_its_in_flight_limit_is_not_ready(fast_loop):
     async def main():
         handler = ScriptedHandler()
         async with serving(handler) as (_, address), client_of(inflight_max=2) as client:
@@ -524,7 +524,7 @@ def test_nobody_is_ready_who_has_no_room(fast_loop):
             assert client.ready(address) is None
             waiting = asyncio.ensure_future(client.request(address, 1))
             await asyncio.sleep(0)
-            asked[0].cancel()  # its room goes to the one that waits
+            asked[0].cancel()  # its slot goes to the queued request
             await until(lambda: len(handler.requests) == 3)
             assert client.ready(address) is None
             waiting.cancel()

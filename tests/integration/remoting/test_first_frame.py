@@ -1,4 +1,4 @@
-"""Before its first whole request a connection takes little, whoever sends it and however much."""
+"""Limits on a remoting connection before its first complete request."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 
 @pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("mode", ["disabled", "permissive"])
-def test_large_first_requests_of_one_address_take_turns_and_all_are_answered(mode, fast_loop):
-    """Half of each is sent at once, the rest when all have begun; those beyond their share wait."""
+def test_large_first_requests_from_one_address_queue_and_succeed(mode, fast_loop):
+    """All peers start a request before any finishes, so those over the limit wait."""
     data = encode_request(10, 1, None, b"x" * (4 * 1024 * 1024))
     count = LARGE_MAX + 4
 
@@ -47,7 +47,7 @@ def test_large_first_requests_of_one_address_take_turns_and_all_are_answered(mod
     run(main, fast_loop=fast_loop)
 
 
-def test_frames_that_never_end_hold_up_nobody_else_and_are_given_up():
+def test_incomplete_frames_time_out_without_blocking_others():
     limits = StrangerLimits(silent_s=0.5)
 
     async def main():

@@ -1,4 +1,4 @@
-"""The server over real sockets: garbage, greed, silence, and an orderly end."""
+"""The remoting server over real sockets: bad input, limits, timeouts and shutdown."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_garbage_closes_its_own_connection_with_one_log_line(garbage, fast_loop,
     assert "malformed frame" in warning.getMessage()
 
 
-def test_half_frames_are_no_news(caplog):
+def test_disconnect_within_a_frame_logs_no_warning(caplog):
     async def main():
         handler = ScriptedHandler(echo)
         async with serving(handler) as (_, address):
@@ -103,7 +103,7 @@ def test_half_frames_are_no_news(caplog):
     assert warnings_of(caplog) == []
 
 
-def test_slow_half_frames_are_put_together(fast_loop):
+def test_fragmented_frame_is_reassembled(fast_loop):
     async def main():
         async with serving(ScriptedHandler(echo)) as (_, address), raw_peer(address) as peer:
             data = encode_request(10, 1, {"a": "b"}, b"x" * 300_000)
@@ -116,7 +116,7 @@ def test_slow_half_frames_are_put_together(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_a_handlers_exception_is_an_answer_and_one_log_line(caplog):
+def test_handler_exception_is_logged_and_becomes_an_error_response(caplog):
     def answer(connection, command):
         if command.code == 1:
             raise ValueError("a bug")
@@ -138,7 +138,7 @@ def test_a_handlers_exception_is_an_answer_and_one_log_line(caplog):
     assert [record.levelname for record in warnings_of(caplog)] == ["ERROR", "ERROR"]
 
 
-def test_errors_are_answered_with_code_and_outcome():
+def test_error_response_has_code_and_outcome():
     def answer(connection, command):
         try:
             command.header(GetRouteHeader)
@@ -156,7 +156,7 @@ def test_errors_are_answered_with_code_and_outcome():
     run(main)
 
 
-def test_an_answer_given_twice_is_sent_once(caplog):
+def test_second_response_to_a_request_is_dropped(caplog):
     def answer(connection, command):
         connection.reply(command, 0, body=b"first")
         connection.reply(command, 0, body=b"second")
@@ -175,7 +175,7 @@ def test_an_answer_given_twice_is_sent_once(caplog):
     assert len(warnings_of(caplog)) == 2
 
 
-def test_an_answer_that_is_too_large_becomes_an_error(caplog):
+def test_oversized_response_becomes_an_error(caplog):
     def answer(connection, command):
         connection.reply(command, 0, body=bytes(16 * 1024 * 1024))
 
@@ -188,7 +188,7 @@ def test_an_answer_that_is_too_large_becomes_an_error(caplog):
     assert len(warnings_of(caplog)) == 1
 
 
-def test_bodies_of_several_buffers(fast_loop):
+def test_response_body_may_consist_of_several_buffers(fast_loop):
     def answer(connection, command):
         data = bytearray(b"x" * 200_000)
         connection.reply(command, 0, body=[b"a", memoryview(data), bytearray(b"b"), b""])
@@ -204,8 +204,8 @@ def test_bodies_of_several_buffers(fast_loop):
 # --- limits -------------------------------------------------------------------------------------
 
 
-def test_a_peer_that_does_not_read_is_not_read_from(fast_loop):
-    """The server's memory stays near the high-water mark, and nothing is lost when it reads."""
+def test_reading_pauses_while_the_peer_does_not_read(fast_loop):
+    """The write buffer stays near the high-water mark, and no response is lost."""
     size = 100_000
     count = 2000
 
@@ -221,7 +221,7 @@ def test_a_peer_that_does_not_read_is_not_read_from(fast_loop):
             peer.send(requests)
             await until(lambda: len(handler.requests) > 1)
             handled = -1
-            while handled != len(handler.requests):  # until nothing moves any more
+            while handled != len(handler.requests):  # until the server stops making progress
                 handled = len(handler.requests)
                 await asyncio.sleep(0.1)
             [connection] = server.connections
@@ -234,7 +234,7 @@ def test_a_peer_that_does_not_read_is_not_read_from(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_a_peer_that_never_reads_what_is_pushed_is_given_up(fast_loop, caplog):
+def test_peer_that_never_reads_pushed_requests_is_disconnected(fast_loop, caplog):
     async def main():
         handler = ScriptedHandler(echo)
         config = {"write_bytes_max": 1_000_000, "write_stall_s": 0.1}
@@ -252,8 +252,8 @@ def test_a_peer_that_never_reads_what_is_pushed_is_given_up(fast_loop, caplog):
     assert "does not read" in warning.getMessage()
 
 
-def test_a_burst_of_answers_waits_for_a_peer_that_reads(fast_loop):
-    """As when many long polls wait on one connection, and one large message comes."""
+def test_burst_of_responses_is_buffered_for_a_slow_reader(fast_loop):
+    """This happens when one large message wakes many long polls on a connection."""
     count, size = 40, 300_000
 
     async def main():
@@ -270,13 +270,13 @@ def test_a_burst_of_answers_waits_for_a_peer_that_reads(fast_loop):
             for opaque in range(count):
                 got = await peer.receive()
                 assert (got.opaque, len(got.body)) == (opaque, size)
-                await asyncio.sleep(0.07)  # slower than it could, longer than `write_stall_s`
+                await asyncio.sleep(0.07)  # in total, longer than `write_stall_s`
             assert connection.write_buffered_bytes == 0
 
     run(main, fast_loop=fast_loop)
 
 
-def test_requests_that_wait_take_no_places():
+def test_parked_requests_do_not_count_as_in_flight():
     async def main():
         handler = ScriptedHandler()
         async with (
@@ -302,7 +302,7 @@ def test_requests_that_wait_take_no_places():
     run(main)
 
 
-def test_requests_under_way_are_limited_per_connection(fast_loop):
+def test_in_flight_requests_are_limited_per_connection(fast_loop):
     async def main():
         handler = ScriptedHandler()
         async with (
@@ -331,7 +331,7 @@ def test_requests_under_way_are_limited_per_connection(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_bytes_under_way_are_limited_over_all_connections():
+def test_in_flight_bytes_are_limited_across_connections():
     async def main():
         handler = ScriptedHandler()
         config = {"inflight_bytes_max": 2500}
@@ -354,7 +354,7 @@ def test_bytes_under_way_are_limited_over_all_connections():
     run(main)
 
 
-def test_a_lost_connection_gives_back_its_places(fast_loop):
+def test_lost_connection_releases_its_in_flight_capacity(fast_loop):
     async def main():
         handler = ScriptedHandler()
         async with serving(handler) as (server, address):
@@ -401,7 +401,7 @@ def test_connections_are_limited(caplog, monkeypatch):
     assert len(warnings_of(caplog)) == 1
 
 
-def test_the_last_open_files_are_not_for_connections(monkeypatch, caplog):
+def test_connections_do_not_use_reserved_descriptors(monkeypatch, caplog):
     async def main():
         async with serving(ScriptedHandler(echo)) as (_, address), raw_peer(address) as first:
             first.request(10, 1)
@@ -419,7 +419,7 @@ def test_the_last_open_files_are_not_for_connections(monkeypatch, caplog):
 
 
 @pytest.mark.parametrize(("limit", "first"), [(1024, 896), (256, 224), (-1, None)])
-def test_which_open_files_are_the_last(monkeypatch, limit, first):
+def test_reserved_descriptors_depend_on_the_open_file_limit(monkeypatch, limit, first):
     monkeypatch.setattr("resource.getrlimit", lambda _: (limit, -1))
     reserved = [number for number in range(1024) if is_reserved(number)]
     assert (reserved[0] if reserved else None) == first
@@ -443,8 +443,8 @@ def test_silent_connections_are_closed():
     run(main)
 
 
-def test_an_address_that_another_process_listens_on_first_is_named():
-    """Both may bind it; only one may listen. A shared address is then tried again."""
+def test_losing_the_race_to_listen_reports_address_in_use():
+    """Two sockets can bind but only one can listen. A shared address is then retried."""
 
     async def main():
         loop = asyncio.get_running_loop()
@@ -467,7 +467,7 @@ def test_an_address_that_another_process_listens_on_first_is_named():
     run(main)
 
 
-def test_bad_limits_are_refused():
+def test_invalid_limits_are_rejected():
     for field in ("inflight_max", "frame_bytes_max", "idle_timeout_s"):
         with pytest.raises(ConfigError, match=field):
             ServerConfig(**{field: 0})
@@ -475,10 +475,10 @@ def test_bad_limits_are_refused():
         ServerConfig(frame_bytes_max=2**30)
 
 
-# --- the server's own requests ------------------------------------------------------------------
+# --- requests from the server -------------------------------------------------------
 
 
-def test_requests_of_the_server(fast_loop):
+def test_server_sends_requests_to_a_client(fast_loop):
     async def main():
         handler = ScriptedHandler(echo)
         async with serving(handler) as (server, address), raw_peer(address) as peer:
@@ -490,15 +490,15 @@ def test_requests_of_the_server(fast_loop):
             asked = asyncio.ensure_future(connection.request(307, {"a": 1}, b"body", 5))
             request = await peer.receive()
             assert (request.code, request.body, request.is_response) == (307, b"body", False)
-            peer.request(10, request.opaque)  # the same number in the other direction
+            peer.request(10, request.opaque)  # the same id in the other direction
             assert (await peer.receive()).opaque == request.opaque
             peer.send(encode_response(0, request.opaque, {"b": 2}))
             assert (await asked).ext == {"b": "2"}
-            peer.send(encode_response(0, request.opaque))  # nobody waits any more
+            peer.send(encode_response(0, request.opaque))  # no longer awaited
             with pytest.raises(RequestTimeoutError):
                 await connection.request(307, timeout_s=0.01)
             lost = asyncio.ensure_future(connection.request(307, timeout_s=20))
-            assert (await peer.receive()).code == 307  # the one that timed out
+            assert (await peer.receive()).code == 307  # the request that timed out
             assert (await peer.receive()).code == 307
             await peer.close()
             with pytest.raises(ConnectionLostError):
@@ -508,10 +508,10 @@ def test_requests_of_the_server(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-# --- the end ------------------------------------------------------------------------------------
+# --- shutdown -----------------------------------------------------------------------
 
 
-def test_stop_lets_requests_under_way_be_answered(fast_loop):
+def test_stop_drains_in_flight_requests(fast_loop):
     async def main():
         handler = ScriptedHandler()
         server = RemotingServer(handler)
@@ -539,7 +539,7 @@ def test_stop_lets_requests_under_way_be_answered(fast_loop):
     run(main, fast_loop=fast_loop)
 
 
-def test_stop_does_not_wait_for_ever(fast_loop, caplog):
+def test_stop_aborts_connections_after_the_grace_period(fast_loop, caplog):
     async def main():
         handler = ScriptedHandler()
         server = RemotingServer(handler)
@@ -548,7 +548,7 @@ def test_stop_does_not_wait_for_ever(fast_loop, caplog):
             peer.request(10, 1)
             await until(lambda: handler.requests)
             connection, command = handler.requests[0]
-            connection.send_oneway(40, None, bytes(15_000_000))  # which the peer does not read
+            connection.send_oneway(40, None, bytes(15_000_000))  # the peer does not read this
             await server.stop(0.1)
             assert connection.is_closing
             connection.reply(command)
@@ -558,7 +558,7 @@ def test_stop_does_not_wait_for_ever(fast_loop, caplog):
     assert "1 unanswered" in warnings_of(caplog)[0].getMessage()
 
 
-def test_a_port_in_use_is_one_clear_error():
+def test_unusable_port_raises_config_error():
     async def main():
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))

@@ -1,6 +1,6 @@
-"""A client without the certificate that brokers want: it hears that at once, whatever it asks.
+"""Every client and command fails fast without a required client certificate.
 
-With TLS 1.3 a server looks at it when the client takes the connection for made.
+With TLS 1.3, the server checks the certificate after the client considers the handshake complete.
 """
 
 import functools
@@ -23,7 +23,7 @@ from tests.support.certificates import Certificates
 WANTS = "wants a certificate of ours"
 
 
-def test_a_client_hears_at_once_that_brokers_want_its_certificate(tmp_path, monkeypatch, capsys):
+def test_missing_client_certificate_is_reported_immediately(tmp_path, monkeypatch, capsys):
     certificates = Certificates(tmp_path)
     nameserver = functools.partial(
         cluster.NameserverConfig, tls=certificates.section(mode="permissive")

@@ -1,4 +1,4 @@
-"""Every port against every kind of client that TLS has to do with, over real sockets."""
+"""TLS over real sockets: remoting and Raft ports, connection limits and rotation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def certificates(tmp_path):
 
 
 class Serving:
-    """A remoting server behind an entrance."""
+    """A remoting server behind an acceptor."""
 
     def __init__(self, tls: TlsSection, **more) -> None:
         self.handler = ScriptedHandler(echo)
@@ -75,7 +75,7 @@ def warnings_of(caplog):
 
 
 @pytest.mark.parametrize("mode", ["permissive", "enforcing"])
-def test_a_client_that_trusts_the_authority_is_served(certificates, mode, fast_loop):
+def test_client_that_trusts_the_ca_is_served(certificates, mode, fast_loop):
     body = random.Random(3).randbytes(5_000_000)
 
     async def main():
@@ -85,7 +85,7 @@ def test_a_client_that_trusts_the_authority_is_served(certificates, mode, fast_l
     run(main, fast_loop=fast_loop)
 
 
-def test_plain_text_goes_on_beside_tls_on_the_same_port(certificates, fast_loop):
+def test_plaintext_and_tls_share_a_port(certificates, fast_loop):
     async def main():
         serving = Serving(certificates.section())
         async with serving as address:
@@ -98,7 +98,7 @@ def test_plain_text_goes_on_beside_tls_on_the_same_port(certificates, fast_loop)
     run(main, fast_loop=fast_loop)
 
 
-def test_a_plain_client_is_told_that_only_tls_is_taken(certificates, fast_loop, caplog):
+def test_plaintext_client_gets_an_error_when_tls_is_enforced(certificates, fast_loop, caplog):
     async def main():
         serving = Serving(certificates.section(mode="enforcing"))
         async with serving as address:
@@ -112,7 +112,7 @@ def test_a_plain_client_is_told_that_only_tls_is_taken(certificates, fast_loop, 
 
 
 def wrong_client(case: str, certificates: Certificates) -> tuple[TlsSection, TlsConfig, str]:
-    """A server, a client that it does not go with, and what the client's error says."""
+    """Return mismatched server and client settings and the expected client error."""
     client, other = certificates.client, Certificates(certificates.directory / "other")
     if case == "wrong CA":
         return certificates.section(), other.client, "authority that is not trusted here"
@@ -144,7 +144,7 @@ WRONG = [
 
 
 @pytest.mark.parametrize("case", WRONG)
-def test_the_client_hears_why_there_is_no_connection(certificates, case, fast_loop):
+def test_client_error_explains_the_handshake_failure(certificates, case, fast_loop):
     section, client, text = wrong_client(case, certificates)
 
     async def main():
@@ -157,7 +157,7 @@ def test_the_client_hears_why_there_is_no_connection(certificates, case, fast_lo
     run(main, fast_loop=fast_loop)
 
 
-def test_a_tls_client_hears_that_the_server_speaks_plain_text(certificates, fast_loop):
+def test_tls_client_detects_a_plaintext_server(certificates, fast_loop):
     async def main():
         async with Serving(TlsSection(mode="disabled")) as address:
             with pytest.raises(ConnectFailedError, match="speaks plain text"):
@@ -167,9 +167,9 @@ def test_a_tls_client_hears_that_the_server_speaks_plain_text(certificates, fast
     run(main, fast_loop=fast_loop)
 
 
-def test_a_cluster_on_the_move_reaches_servers_without_its_certificate(certificates, caplog):
+def test_permissive_client_falls_back_on_an_untrusted_certificate(certificates, caplog):
     async def main():
-        async with Serving(TlsSection()) as address:  # makes one itself
+        async with Serving(TlsSection()) as address:  # uses a self-signed certificate
             assert await ask(address, certificates.client, plain_too=True) == b"hello"
             with pytest.raises(ConnectFailedError, match="not trusted here"):
                 await ask(address, certificates.client)
@@ -178,7 +178,7 @@ def test_a_cluster_on_the_move_reaches_servers_without_its_certificate(certifica
     assert any("plain text with" in warning for warning in warnings_of(caplog))
 
 
-def test_a_client_with_a_certificate_is_let_in(certificates):
+def test_client_with_a_trusted_certificate_is_accepted(certificates):
     shown = TlsConfig(ca=certificates.ca, certificate=certificates.file("client"))
 
     async def main():
@@ -188,10 +188,10 @@ def test_a_client_with_a_certificate_is_let_in(certificates):
     run(main)
 
 
-def test_a_server_without_a_certificate_makes_one_for_clients_that_check_none(tmp_path, fast_loop):
+def test_server_without_a_certificate_creates_a_self_signed_one(tmp_path, fast_loop):
     async def main():
         kept = None
-        for _ in range(2):  # the second server finds what the first one made
+        for _ in range(2):  # the second server reuses the certificate
             async with Serving(TlsSection(), directory=tmp_path, names=["mq"]) as address:
                 assert not kept or (tmp_path / "own-certificate.pem").read_bytes() == kept
                 answers = await asyncio.gather(
@@ -204,14 +204,14 @@ def test_a_server_without_a_certificate_makes_one_for_clients_that_check_none(tm
                 assert await ask(address, TlsConfig(ca=path)) == b"hello"
                 assert path.stat().st_mode & 0o777 == 0o600
                 kept = path.read_bytes()
-        async with Serving(TlsSection()) as address:  # kept nowhere
+        async with Serving(TlsSection()) as address:  # not persisted
             assert await ask(address, TlsConfig(verify=False)) == b"hello"
 
     run(main, fast_loop=fast_loop)
 
 
 @pytest.mark.parametrize("private", [False, True], ids=["plain", "TLS"])
-def test_a_grpc_client_at_the_remoting_port_is_sent_to_its_own(certificates, private, caplog):
+def test_grpc_client_on_the_remoting_port_logs_the_grpc_port(certificates, private, caplog):
     async def main():
         serving = Serving(certificates.section())
         async with serving as address:
@@ -235,10 +235,10 @@ def test_a_grpc_client_at_the_remoting_port_is_sent_to_its_own(certificates, pri
     assert "port 8081" in warning
 
 
-# --- strangers --------------------------------------------------------------------------------
+# --- pending connections ------------------------------------------------------------
 
 
-def test_strangers_are_bounded_and_those_who_speak_are_not_touched(certificates, caplog):
+def test_pending_connection_limits_do_not_affect_established_ones(certificates, caplog):
     limits = StrangerLimits(connections_per_address_max=3, handshake_s=0.2, silent_s=0.4)
 
     async def main():
@@ -248,11 +248,11 @@ def test_strangers_are_bounded_and_those_who_speak_are_not_touched(certificates,
             assert (await known.receive()).opaque == 1
             async with raw_peer(address) as first, raw_peer(address), raw_peer(address):
                 async with raw_peer(address):
-                    assert await first.receive() is None  # the oldest made room
+                    assert await first.receive() is None  # the oldest was evicted
                     assert len(serving.entrance.strangers) == 3
-                await until(lambda: not len(serving.entrance.strangers))  # silent for too long
+                await until(lambda: not len(serving.entrance.strangers))  # timed out
             async with raw_peer(address) as slow:
-                slow.send(b"\x16\x03\x01\x02\x00\x01")  # begins a handshake, and never ends it
+                slow.send(b"\x16\x03\x01\x02\x00\x01")  # an incomplete handshake
                 assert await slow.receive() is None
             known.request(10, 2)
             assert (await known.receive()).opaque == 2
@@ -263,7 +263,7 @@ def test_strangers_are_bounded_and_those_who_speak_are_not_touched(certificates,
 
 
 @pytest.mark.parametrize("mode", ["disabled", "permissive"])
-def test_silent_connections_end_on_every_port(mode):
+def test_silent_connections_time_out_on_every_port(mode):
     async def main():
         limits = StrangerLimits(silent_s=0.2)
         entrance = Entrance(TlsSection(mode=mode), limits=limits)
@@ -282,7 +282,7 @@ def test_silent_connections_end_on_every_port(mode):
     run(main)
 
 
-def test_handshakes_beyond_an_addresses_share_wait_and_succeed(certificates):
+def test_handshakes_over_the_per_address_rate_wait_and_succeed(certificates):
     async def main():
         limits = StrangerLimits(handshakes_per_address_s=10)
         async with Serving(certificates.section(), limits=limits) as address:
@@ -297,7 +297,7 @@ def test_handshakes_beyond_an_addresses_share_wait_and_succeed(certificates):
 
 
 class Replicas:
-    """Transports of a group of two, each with its own settings."""
+    """The Raft transports of one broker group, each with its own TLS settings."""
 
     def __init__(self, **settings: TlsSection) -> None:
         self.ports = {name: free_port() for name in settings}
@@ -333,7 +333,7 @@ class Replicas:
             await self.transports.pop(name).stop()
 
     async def talk(self) -> None:
-        """Everybody hears everybody."""
+        """Check that every replica can send to every other replica."""
         for name, transport in self.transports.items():
             for peer in self.transports:
                 if peer != name:
@@ -347,7 +347,7 @@ class Replicas:
         return outgoing.transport.get_extra_info("ssl_object") is not None
 
 
-def test_replicas_know_each_other_by_the_clusters_certificates(certificates, fast_loop):
+def test_replicas_authenticate_each_other_with_cluster_certificates(certificates, fast_loop):
     async def main():
         section = certificates.section(mode="enforcing")
         replicas = Replicas(a=section, b=section)
@@ -362,8 +362,8 @@ def test_replicas_know_each_other_by_the_clusters_certificates(certificates, fas
     run(main, fast_loop=fast_loop)
 
 
-def test_a_group_moves_to_tls_one_replica_after_the_other(certificates):
-    """Whoever runs talks to each other at every step, so that a majority is always left."""
+def test_broker_group_migrates_to_tls_in_a_rolling_restart(certificates):
+    """Running replicas stay connected at every step, so the quorum is never lost."""
     old = TlsSection(mode="disabled")
     moving, strict = certificates.section(), certificates.section(mode="enforcing")
 
@@ -394,7 +394,7 @@ RAFT_STRANGERS = {
 
 
 @pytest.mark.parametrize("case", RAFT_STRANGERS)
-def test_a_stranger_at_the_raft_port_is_refused_with_one_clear_line(certificates, case, caplog):
+def test_untrusted_raft_peer_is_rejected_with_one_warning(certificates, case, caplog):
     section = certificates.section(mode="enforcing")
     other = Certificates(certificates.directory / "other")
     stranger = {
@@ -415,7 +415,7 @@ def test_a_stranger_at_the_raft_port_is_refused_with_one_clear_line(certificates
         await replicas.start("stranger")
         try:
             await until(lambda: any(RAFT_STRANGERS[case] in w for w in warnings_of(caplog)))
-            await asyncio.sleep(0.3)  # it comes again every few milliseconds
+            await asyncio.sleep(0.3)  # the peer reconnects every few milliseconds
             assert replicas.receivers["a"].messages == []
             assert replicas.receivers["a"].up == []
         finally:
@@ -434,11 +434,11 @@ def client_file(certificates: Certificates):
     return path
 
 
-# --- certificates that change -----------------------------------------------------------------
+# --- certificate rotation -----------------------------------------------------------
 
 
-def test_certificates_change_under_load_without_a_failed_request(certificates, fast_loop, caplog):
-    """New connections all the time, and one that stays; the files are also seen half written."""
+def test_certificate_rotation_under_load_fails_no_request(certificates, fast_loop, caplog):
+    """Cover short-lived and long-lived connections, and partially written files."""
     path = certificates.file()
     section = certificates.section(path, mode="enforcing")
 

@@ -1,4 +1,4 @@
-"""Whole servers that take only TLS: each port against each client."""
+"""Every port of a broker and a nameserver that enforce TLS."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
-# What a client says first, the protocol that it asks for, and how an answer begins.
+# For each port: the first request, the ALPN protocol and the response prefix.
 PORTS: dict[str, tuple[bytes, str | None, bytes]] = {
     "remoting": (encode_request(105, 1, {"topic": "none"}), None, b"\0"),
     "nameserver": (encode_request(105, 1, {"topic": "none"}), None, b"\0"),
@@ -33,7 +33,7 @@ PORTS: dict[str, tuple[bytes, str | None, bytes]] = {
 async def servers(
     directory: Path, certificates: Certificates, certificate: Path, wanted: str = "none"
 ):
-    """Yields the port of each kind."""
+    """Start a broker and a nameserver and yield their ports by kind."""
     tls = {
         "mode": "enforcing",
         "certificate": str(certificate),
@@ -62,7 +62,7 @@ async def servers(
 
 
 async def talk(kind: str, port: int, context: ssl.SSLContext | None) -> bytes:
-    """Returns how a port answers; nothing if it does not."""
+    """Return the start of a port's response, or no bytes if it disconnects."""
     says, protocol, _ = PORTS[kind]
     if context is not None:
         context.set_alpn_protocols([protocol] if protocol else ["none"])
@@ -86,7 +86,7 @@ async def scrape(port: int, context: ssl.SSLContext) -> str:
 
 
 @pytest.mark.parametrize("case", ["good", "expired", "wrong host name"])
-def test_every_port_proves_who_it_is_and_takes_no_plain_text(tmp_path, case):
+def test_every_port_presents_its_certificate_and_rejects_plaintext(tmp_path, case):
     certificates = Certificates(tmp_path / "certificates")
     stranger = Certificates(tmp_path / "stranger")
     certificate = {
@@ -109,7 +109,7 @@ def test_every_port_proves_who_it_is_and_takes_no_plain_text(tmp_path, case):
                         text = await scrape(port, trusting)
                         assert 'handshakes_total{port="remoting",outcome="done"} 1' in text
                         assert 'port="remoting",outcome="plain_text"} 1' in text
-                    # Clients of messages are told why; a scraper is just cut off.
+                    # Messaging clients get an error message. A scraper is only disconnected.
                     assert plain == b"" if kind == "metrics" else b"only TLS is taken" in plain, (
                         kind
                     )
@@ -121,7 +121,7 @@ def test_every_port_proves_who_it_is_and_takes_no_plain_text(tmp_path, case):
     run(main)
 
 
-def test_who_has_no_certificate_learns_only_whether_a_server_is_well(tmp_path):
+def test_only_health_probes_work_without_a_client_certificate(tmp_path):
     certificates = Certificates(tmp_path / "certificates")
     own = certificates.file()
 

@@ -1,4 +1,4 @@
-"""Our HTTP/2 against `h2` and `hpack`, which are not ours: random calls, cuts and windows."""
+"""HTTP/2 interoperability with `h2` and `hpack`: random calls, splits and windows."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ blocks = st.lists(
 
 
 @given(blocks, st.booleans())
-def test_header_blocks(blocks, huffman):
+def test_header_blocks_interoperate_with_hpack(blocks, huffman):
     encoder, decoder = Encoder(), HeaderDecoder()
     for fields, table_bytes in blocks:
         if table_bytes is not None:
@@ -44,7 +44,7 @@ def test_header_blocks(blocks, huffman):
 
 
 @given(st.binary(max_size=300))
-def test_huffman_texts(data):
+def test_huffman_decoder_reads_hpack_output(data):
     from hpack.huffman import HuffmanEncoder
     from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
@@ -53,7 +53,7 @@ def test_huffman_texts(data):
 
 
 class Client:
-    """`h2` as a client that makes calls at random, within the windows it is given."""
+    """An `h2` client that makes random calls within its flow-control windows."""
 
     def __init__(self, chance: random.Random) -> None:
         self.chance = chance
@@ -71,7 +71,7 @@ class Client:
         self.ended: dict[int, str] = {}
 
     def step(self) -> None:
-        """Begins a call, or goes on with one."""
+        """Possibly start a call, then send more data on the open calls."""
         if self.chance.random() < 0.3 and len(self.expected) < 30:
             number = self.h2.get_next_available_stream_id()
             message = self.chance.randbytes(self.chance.choice(self.sizes))
@@ -111,7 +111,7 @@ class Client:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_every_call_gets_its_answer(seed):
+def test_every_call_gets_its_response(seed):
     chance = random.Random(seed)
     loop_turns = 0
 
@@ -129,7 +129,8 @@ def test_every_call_gets_its_answer(seed):
         connection = ServerConnection(server)
         wire, client = Wire(), Client(chance)
         connection.connection_made(wire)
-        # `h2` miscounts the windows of streams that are open when it makes them smaller.
+        # `h2` miscounts the windows of open streams when it shrinks them, so exchange the settings
+        # first.
         connection.data_received(client.h2.data_to_send())
         await asyncio.sleep(0)
         client.receive(bytes(wire.written))

@@ -1,4 +1,4 @@
-"""Whatever a 5.x client asks for, it gets a status, and the broker goes on."""
+"""Random gRPC requests: each gets a status, and the broker keeps running."""
 
 import asyncio
 import logging
@@ -38,7 +38,7 @@ WIDE = [*NUMBERS, 2**63 - 1, -(2**63)]
 
 
 def fill(chance, made):
-    """Gives some of a message's fields values that may make sense."""
+    """Set a random subset of a message's fields to plausible values."""
     for field in made.DESCRIPTOR.fields:
         if chance.random() < 0.35:
             continue
@@ -77,7 +77,7 @@ def value(chance, field):
 
 @pytest.mark.usefixtures("steady_time")
 @pytest.mark.parametrize("seed", range(3))
-def test_any_request_gets_a_status_and_no_error_of_ours(tmp_path, caplog, seed):
+def test_any_request_gets_a_status_and_no_internal_error(tmp_path, caplog, seed):
     chance = random.Random(seed)
 
     async def ask(client, method):
@@ -102,7 +102,7 @@ def test_any_request_gets_a_status_and_no_error_of_ours(tmp_path, caplog, seed):
                     await ask(client, method)
                 async with client.telemetry() as stream:
                     odd = pb.VerifyMessageResult(nonce=chance.choice(TEXTS))
-                    stream.say(verify_message_result=odd)  # to no question
+                    stream.say(verify_message_result=odd)  # unsolicited
                     stream.say(settings=fill(chance, pb.Settings()))
                     assert (await stream.hear()).HasField("status")
             [entry] = await client.send(message("t", "2"))

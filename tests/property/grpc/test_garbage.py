@@ -1,4 +1,4 @@
-"""Whatever a client sends, the server neither fails nor keeps anything of it afterwards."""
+"""Random HTTP/2 frames neither crash the gRPC server nor leak its resources."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ COUNT = 100
 
 
 def frame(chance: random.Random, newest: int) -> tuple[int, bytes]:
-    """Returns the newest stream and a frame, which is right more often than not."""
+    """Return the newest stream id and a random frame that is usually valid."""
     kind = chance.choice([0, 0, 0, 1, 1, 1, 2, 3, 4, 6, 8, 10])
     stream, flags, content = newest, 0, bytes(8)
     if kind == 0:
@@ -53,7 +53,7 @@ def frame(chance: random.Random, newest: int) -> tuple[int, bytes]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_nothing_fails_and_nothing_stays(seed):
+def test_random_frames_cause_no_crash_or_leak(seed):
     chance = random.Random(seed)
 
     def answer(call, message):

@@ -1,4 +1,4 @@
-"""Whatever is encoded decodes to the same; whatever is damaged gives the named error."""
+"""Message codecs: round trips, and the documented errors for corrupt input."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_stored_messages_round_trip(fields):
 
 
 @given(FIELDS, st.data())
-def test_damaged_messages_give_a_message_or_the_named_error(fields, data):
+def test_corrupt_message_decodes_or_raises_protocol_error(fields, data):
     record = bytearray(m.encode_stored(**fields))
     at = data.draw(st.integers(0, len(record) - 1))
     record[at] ^= data.draw(st.integers(1, 255))
@@ -105,7 +105,7 @@ UNIQUE_KEYED = st.builds(
 
 
 @given(st.lists(st.one_of(UNIQUE_KEYED, PROPERTIES.map(m.encode_properties)), max_size=20))
-def test_similar_properties_are_decoded_like_any(raws):
+def test_cached_property_decoder_matches_the_plain_decoder(raws):
     similar = SimilarProperties()
     for raw in raws * 2:
         decoded = similar.decode(raw)
@@ -119,7 +119,7 @@ RUNS = st.lists(
 
 
 def encode_run(run):
-    """Returns stored messages one after the other; some of them of one kind, as in an answer."""
+    """Return concatenated stored messages, some with the same headers as the first."""
     alike = run[0][0]
     records = []
     for own, keyed, like_the_first in run:
@@ -129,13 +129,13 @@ def encode_run(run):
 
 
 @given(RUNS)
-def test_a_run_is_decoded_like_one_message_after_the_other(run):
+def test_batch_decoder_matches_the_single_message_decoder(run):
     body = encode_run(run)
     assert m.decode_run(body, broker_name="b") == list(m.iter_stored(body, broker_name="b"))
 
 
 @given(FIELDS, st.integers(1, 3), st.data())
-def test_a_damaged_run_ends_like_one_message_after_the_other(fields, count, data):
+def test_batch_decoder_matches_the_single_decoder_on_corrupt_input(fields, count, data):
     plain_hosts = {name: m.pack_host("10.0.0.1", 1) for name in ("born_host", "store_host")}
     record = m.encode_stored(**{**fields, **plain_hosts})
     body = bytearray(record * count)
@@ -147,7 +147,7 @@ def test_a_damaged_run_ends_like_one_message_after_the_other(fields, count, data
         case "a magic number":
             body[-len(record) + 7] ^= 1
         case "a length":
-            # Of the last message: all of it, its body, its topic (in version 1), its properties.
+            # Length fields of the last message: total, body, topic (version 1), properties.
             sizes = (0, 84, 88 + len(fields["body"]), len(record) - len(fields["properties"]) - 2)
             at = len(body) - len(record) + data.draw(st.sampled_from(sizes))
             width = data.draw(st.sampled_from([1, 2, 4]))
@@ -178,7 +178,7 @@ def test_batches_round_trip(elements):
 
 
 @given(st.binary(max_size=120))
-def test_garbage_is_no_batch(data):
+def test_random_bytes_parse_as_a_batch_or_are_rejected(data):
     try:
         total = sum(22 + len(e.body) + len(e.properties) for e in m.iter_batch(data))
     except MessageRejectedError:

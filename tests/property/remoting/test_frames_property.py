@@ -1,4 +1,4 @@
-"""Any split of the bytes gives the same frames; any bytes give frames or the named error."""
+"""Remoting frame, header and JSON decoders with random input and random splits."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_frames_do_not_depend_on_how_the_bytes_arrive(frames, data):
 
 @repeatable
 @given(st.lists(st.binary(max_size=30), max_size=10))
-def test_garbage_gives_frames_or_the_named_error(pieces):
+def test_random_bytes_decode_or_raise_protocol_error(pieces):
     decoder = FrameDecoder(frame_bytes_max=64)
     for piece in pieces:
         decoder.receive_data(piece)
@@ -70,7 +70,7 @@ def test_garbage_gives_frames_or_the_named_error(pieces):
 
 @repeatable
 @given(st.binary(max_size=80), st.integers(0, 1))
-def test_garbage_headers_give_commands_or_the_named_error(header, header_type):
+def test_random_headers_decode_or_raise_protocol_error(header, header_type):
     with contextlib.suppress(RemoteProtocolError):
         decode_command(Frame(header_type, header, b""))
 
@@ -82,7 +82,7 @@ def test_garbage_headers_give_commands_or_the_named_error(header, header_type):
     st.dictionaries(TEXTS, TEXTS, max_size=5),
     st.binary(max_size=50),
 )
-def test_both_encodings_carry_the_same(code, opaque, ext, body):
+def test_json_and_binary_headers_decode_to_the_same_command(code, opaque, ext, body):
     commands = []
     for data in (encode_request(code, opaque, ext, body), encode_binary(code, opaque, ext, body)):
         decoder = FrameDecoder()
@@ -106,7 +106,7 @@ JSON = st.recursive(
 
 @repeatable
 @given(JSON)
-def test_the_tolerant_reader_reads_standard_json(value):
+def test_lenient_parser_reads_standard_json(value):
     import json
 
     bare = b"{1:" + json.dumps(value).encode() + b"}"
@@ -115,6 +115,6 @@ def test_the_tolerant_reader_reads_standard_json(value):
 
 @repeatable
 @given(st.text(alphabet='{}[]:,"0123 -.eatrufls\\', max_size=40))
-def test_the_tolerant_reader_ends_in_a_value_or_the_named_error(text):
+def test_lenient_parser_returns_a_value_or_raises_malformed_body(text):
     with contextlib.suppress(MalformedBodyError):
         parse_lenient_json(text.encode())

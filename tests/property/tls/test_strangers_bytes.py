@@ -1,7 +1,7 @@
-"""What anybody may send before he is known: any bytes end in the named error, an answer, or a wait.
+"""Parsers of unauthenticated input: any bytes cause a known error, a response or a wait.
 
-Frames and headers have their own page (`test_remoting_frames_property`), and so has HTTP/2
-(`test_grpc_garbage`); here is the rest, from the first byte on.
+Remoting frames and HTTP/2 frames are covered in `tests/property/remoting` and
+`tests/property/grpc`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from dledger.tls.stream import HANDSHAKE_BYTES_MAX, TlsLayer
 from tests.support.certificates import Certificates
 from tests.support.waiting import DEADLINE_S
 
-# The same in each run; a slow machine is no failure.
+# Deterministic, and tolerant of slow machines.
 repeatable = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 PIECES = st.lists(st.binary(min_size=1, max_size=200), max_size=8)
 
@@ -83,7 +83,7 @@ class Wire(asyncio.Transport):
 
 
 class Sink(asyncio.Protocol):
-    """Notes what reaches a port's own protocol."""
+    """A protocol that records the bytes it receives."""
 
     def __init__(self) -> None:
         self.data = b""
@@ -93,7 +93,7 @@ class Sink(asyncio.Protocol):
 
 
 def on_a_loop(work: Any) -> None:
-    """Runs something that needs a loop, and lets nothing fail in the background."""
+    """Call `work` on an event loop and assert that no background error occurs."""
     problems: list[Any] = []
 
     async def main() -> None:
@@ -114,7 +114,7 @@ def certificates(tmp_path_factory):
 
 @repeatable
 @given(pieces=PIECES)
-def test_whatever_is_no_tls_reaches_the_port_unchanged(pieces):
+def test_non_tls_bytes_reach_the_protocol_unchanged(pieces):
     def work() -> None:
         wire, sink = Wire(), Sink()
         wire.protocol = Entrance(TlsSection()).protect(lambda: sink, "test")()
@@ -137,8 +137,8 @@ def hello_of_a_client(certificates: Certificates) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_damaged_handshakes_end_or_wait_and_never_reach_the_port(certificates, seed):
-    """A client's hello with some bytes changed, cut, doubled or followed by anything."""
+def test_corrupt_handshake_never_reaches_the_protocol(certificates, seed):
+    """Send a ClientHello that is mutated, truncated or followed by random bytes."""
     rng = random.Random(seed)
 
     def work() -> None:
@@ -169,14 +169,14 @@ def test_damaged_handshakes_end_or_wait_and_never_reach_the_port(certificates, s
     on_a_loop(work)
 
 
-def test_a_handshake_that_never_ends_is_cut_off(certificates):
+def test_oversized_handshake_is_aborted(certificates):
     def work() -> None:
         errors: list[Any] = []
         layer = TlsLayer(server_context(certificates.file()), Sink, errors.append)
         wire = Wire()
         wire.protocol = layer
         layer.connection_made(wire)
-        # A record that announces 16 KiB of a handshake message of 16 MiB, again and again.
+        # Repeat a 16 KiB record that announces a handshake message of 16 MiB.
         record = b"\x16\x03\x01\x40\x00" + b"\x01\xff\xff\xff" + b"\0" * (16_384 - 4)
         wire.feed([record] * (2 * HANDSHAKE_BYTES_MAX // len(record)))
         assert wire.closed
@@ -188,7 +188,7 @@ def test_a_handshake_that_never_ends_is_cut_off(certificates):
 
 @repeatable
 @given(pieces=PIECES, whole=st.booleans())
-def test_a_first_frame_is_handed_over_whole_or_waits(pieces, whole):
+def test_first_frame_is_buffered_until_complete(pieces, whole):
     def work() -> None:
         strangers: Strangers[Any] = Strangers(StrangerLimits())
         wire, sink = Wire(), Sink()
@@ -208,7 +208,7 @@ def test_a_first_frame_is_handed_over_whole_or_waits(pieces, whole):
 
 
 def spoiled(pieces: list[bytes]) -> st.SearchStrategy[bytes]:
-    """Bytes that begin well, or nearly so."""
+    """Return a strategy that mixes valid fragments with random bytes."""
     return st.lists(st.sampled_from(pieces) | st.binary(max_size=8), max_size=12).map(b"".join)
 
 
@@ -219,7 +219,7 @@ def spoiled(pieces: list[bytes]) -> st.SearchStrategy[bytes]:
         b"\x21\x11\0\x0c,\x21\x21,\x20,\0\0\0\0\0\0\0\0\0\0\0\0".split(b",")
     )
 )
-def test_any_bytes_are_a_balancers_header_or_the_named_error_or_too_few(data):
+def test_proxy_header_parses_is_incomplete_or_raises_protocol_error(data):
     try:
         header = read_header(data)
     except ProtocolError:
@@ -236,8 +236,8 @@ def test_any_bytes_are_a_balancers_header_or_the_named_error_or_too_few(data):
 
 @repeatable
 @given(st.lists(st.binary(max_size=60), max_size=6))
-def test_any_bytes_are_header_fields_or_the_named_error(blocks):
-    """The table that the blocks of a connection share stays within its bound."""
+def test_random_header_blocks_decode_or_raise_http2_error(blocks):
+    """The connection's dynamic table stays within its size limit."""
     decoder = HeaderDecoder()
     with contextlib.suppress(Http2Error):
         for block in blocks:
@@ -250,7 +250,7 @@ def test_any_bytes_are_header_fields_or_the_named_error(blocks):
 
 @repeatable
 @given(PIECES, st.integers(0, 100))
-def test_any_bytes_are_messages_of_a_call_or_the_named_error(pieces, size_max):
+def test_random_bytes_decode_as_grpc_messages_or_raise_grpc_error(pieces, size_max):
     decoder = GrpcMessageDecoder(size_max)
     with contextlib.suppress(GrpcError):
         for piece in pieces:
@@ -260,7 +260,7 @@ def test_any_bytes_are_messages_of_a_call_or_the_named_error(pieces, size_max):
 
 @repeatable
 @given(st.text(max_size=60), st.binary(max_size=40))
-def test_any_text_is_a_time_and_a_user_or_none(text, data):
+def test_timeout_user_and_protocol_parsers_handle_any_input(text, data):
     with contextlib.suppress(ValueError):
         assert parse_timeout(text) >= 0
     user_of({"authorization": text})
@@ -278,7 +278,7 @@ def test_any_text_is_a_time_and_a_user_or_none(text, data):
         ]
     )
 )
-def test_any_bytes_get_an_answer_of_the_metrics_port_or_its_end(data):
+def test_metrics_port_responds_or_closes_on_any_bytes(data):
     async def main() -> None:
         problems: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, what: problems.append(what))
@@ -302,13 +302,13 @@ def test_any_bytes_get_an_answer_of_the_metrics_port_or_its_end(data):
 
 @repeatable
 @given(st.binary(max_size=HELLO_BYTES_MAX))
-def test_any_bytes_are_a_hello_or_the_named_error(payload):
+def test_random_bytes_decode_as_a_hello_or_raise_protocol_error(payload):
     with contextlib.suppress(ProtocolError):
         decode_hello(payload)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_hellos_with_wrong_fields_are_the_named_error(seed):
+def test_hello_with_invalid_fields_raises_only_protocol_error(seed):
     rng = random.Random(seed)
     names = [field.encode_name for field in msgspec.structs.fields(Hello)]
     for _ in range(100):
@@ -323,7 +323,7 @@ def test_hellos_with_wrong_fields_are_the_named_error(seed):
 
 @repeatable
 @given(PIECES)
-def test_any_bytes_are_raft_messages_or_the_named_error(pieces):
+def test_random_bytes_decode_as_raft_messages_or_raise_protocol_error(pieces):
     decoder = MessageDecoder()
     with contextlib.suppress(ProtocolError):
         for piece in pieces:
@@ -337,6 +337,6 @@ def test_any_bytes_are_raft_messages_or_the_named_error(pieces):
     st.binary(max_size=20),
     st.text(max_size=30),
 )
-def test_no_made_up_signature_counts(fields, body, signature):
+def test_random_signature_is_rejected(fields, body, signature):
     assert not is_signed("a secret", {**fields, "Signature": signature}, body)
     assert not is_signed_date("a secret", "20260102T030405Z", signature)

@@ -1,4 +1,4 @@
-"""The generated classes say what the definitions say."""
+"""The generated protobuf classes match their .proto files."""
 
 import re
 from pathlib import Path
@@ -22,7 +22,7 @@ _SCALARS = {
 
 
 def written(name: str) -> dict[str, list[tuple[str, str, str, int]]]:
-    """Returns the fields of every message as they stand in the file: label, type, name, number."""
+    """Parse a .proto file into (label, type, name, number) fields per message."""
     messages: dict[str, list[tuple[str, str, str, int]]] = {}
     text = (FOLDER / name).read_text()
     for block in re.findall(r"^message (\w+) \{\n(.*?)^\}", text, re.M | re.S):
@@ -51,7 +51,7 @@ def generated(message: Descriptor) -> list[tuple[str, str, str, int]]:
 
 @pytest.mark.parametrize(("module", "count"), [(pb, 60), (health_pb2, 2), (reflection_pb2, 8)])
 def test_generated_classes_are_current(module, count) -> None:
-    """After a change of a .proto file: `make definitions`."""
+    """Run `make definitions` after changing a .proto file."""
     file = module.DESCRIPTOR
     classes = {name: generated(message) for name, message in file.message_types_by_name.items()}
     found = written(Path(file.name).name)
@@ -60,7 +60,7 @@ def test_generated_classes_are_current(module, count) -> None:
     assert classes == found
 
 
-def test_package_is_our_own() -> None:
-    """With the official one, an application could not load an official client beside a broker."""
+def test_proto_package_differs_from_the_official_one() -> None:
+    """The official name would clash with an official client in the broker's process."""
     assert pb.DESCRIPTOR.package == "dledger.grpc"
     assert pb.DESCRIPTOR.name == "dledger/grpc/definitions.proto"

@@ -1,4 +1,4 @@
-"""Where each kind of client is sent."""
+"""Selection of route endpoints by gRPC client language, TLS and address type."""
 
 import pytest
 
@@ -24,19 +24,19 @@ def test_most_clients_get_all_replicas_and_the_leader_first(language):
 
 
 @pytest.mark.parametrize("language", ["HTTP", "DOTNET", "", "COBOL"])
-def test_others_get_one_address_that_they_can_reach(language):
+def test_other_clients_get_one_reachable_address(language):
     assert way(THREE, language) == ["balancer:80"]
     assert way(THREE, language, own=False) == LEADER_FIRST[:1]
     assert way(THREE, language, came_by=pb.Endpoints()) == LEADER_FIRST[:1]
 
 
-def test_who_checks_a_list_like_one_name_gets_one_address_in_tls():
+def test_python_client_gets_one_address_over_tls():
     assert way(THREE, "PYTHON", tls=True) == ["balancer:80"]
     assert way(THREE, "PYTHON", tls=True, own=False) == LEADER_FIRST[:1]
     assert way(THREE, "JAVA", tls=True) == LEADER_FIRST
 
 
-def test_nobody_gets_a_list_with_names():
+def test_host_names_are_never_returned_as_a_list():
     names = {0: "broker-0:8081", 1: "broker-1:8081"}
     assert way(names) == ["balancer:80"]
     assert way(names, own=False) == ["broker-0:8081"]
@@ -49,11 +49,11 @@ def test_loopback_is_for_the_same_machine_only():
     assert way(local) == ["balancer:80"]
 
 
-def test_ipv6_hosts_have_brackets_for_clients_join_them_to_ports_as_they_are():
+def test_ipv6_hosts_are_bracketed_because_clients_append_the_port():
     found = endpoints({0: "[::1]:8081"}, Visitor("GO", "::1", CAME_BY), is_own_group=True)
     assert found is not None
     assert (found.scheme, found.addresses[0].host) == (AddressScheme.IPV6, "[::1]")
 
 
-def test_a_group_that_serves_no_such_clients_has_no_way():
+def test_broker_group_without_grpc_has_no_endpoints():
     assert way({}) is None

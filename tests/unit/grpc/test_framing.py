@@ -1,4 +1,4 @@
-"""Messages in the data of a stream, and what the fields of a call say."""
+"""gRPC message framing and the parsing of call metadata."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.grpc_peers import request_fields
 
 
 @pytest.mark.parametrize("size", [1, 3, 4, 5, 6, 7, 100])
-def test_messages_come_out_however_the_data_is_cut(size):
+def test_messages_decode_however_the_data_is_split(size):
     messages = [b"", b"one", b"two" * 50, b"", b"x"]
     data = b"".join(map(encode_message, messages))
     decoder = MessageDecoder(200)
@@ -30,7 +30,7 @@ def test_messages_come_out_however_the_data_is_cut(size):
     assert decoder.held_bytes == 0
 
 
-def test_a_message_too_large_is_refused_before_it_comes():
+def test_oversized_message_is_rejected_by_its_prefix():
     decoder = MessageDecoder(10)
     assert decoder.receive(encode_message(b"1234567890")) == [b"1234567890"]
     with pytest.raises(GrpcError, match="11 bytes exceeds the limit of 10") as caught:
@@ -38,7 +38,7 @@ def test_a_message_too_large_is_refused_before_it_comes():
     assert caught.value.status == GrpcStatus.RESOURCE_EXHAUSTED
 
 
-def test_a_compressed_message_is_taken_as_its_call_says():
+def test_compressed_message_is_decoded_with_the_calls_encoding():
     packed = gzip.compress(b"many words " * 50)
     message = struct.pack(">BL", 1, len(packed)) + packed
     for cut in (0, 3, 20, len(message)):
@@ -58,7 +58,7 @@ def test_a_compressed_message_is_taken_as_its_call_says():
 
 
 @pytest.mark.parametrize("text", ["", "plain", "100 % größer\n", "%41"])
-def test_a_status_text_survives(text):
+def test_status_text_round_trips(text):
     encoded = encode_status_text(text)
     assert encoded.isascii()
     assert encoded.isprintable()
@@ -79,7 +79,7 @@ def test_malformed_timeouts(text):
         parse_timeout(text)
 
 
-def test_fields_that_come_twice_are_joined():
+def test_repeated_header_fields_are_joined():
     fields = [*request_fields(), ("a", "1"), ("b", "2"), ("a", "3")]
     assert parse_metadata(fields)["a"] == "1,3"
     with pytest.raises(ValueError, match="exceed the limit"):
@@ -113,5 +113,5 @@ def test_malformed_requests(fields):
         (b"PROXY TCP4", "begins with b'PROXY TCP4'"),
     ],
 )
-def test_strangers_are_told_apart(data, said):
+def test_other_protocols_are_identified(data, said):
     assert said in describe_stranger(data, 10911)

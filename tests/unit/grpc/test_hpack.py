@@ -1,4 +1,4 @@
-"""Header fields: the examples of RFC 7541, and blocks that are none."""
+"""HPACK coding: the examples of RFC 7541, the dynamic table and malformed blocks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RESPONSES = [
         ("set-cookie", COOKIE),
     ],
 ]
-SMALL_TABLE = "3fe101"  # 256 bytes, so that entries have to go
+SMALL_TABLE = "3fe101"  # 256 bytes, to force evictions
 LAST = (
     "88c16196d07abe941054d444a8200595040b8166e084a62d1bffc05a839bd9ab77ad94e7821dd7f2e6c7b335dfdf"
     "cd5b3960d5af27087f3672c1ab270fb5291f9587316065c003ed4ee5b1063d5007"
@@ -62,13 +62,13 @@ EXAMPLES = {
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_the_examples_of_the_standard(example):
+def test_rfc_7541_examples(example):
     expected, *blocks = EXAMPLES[example]
     decoder = HeaderDecoder()
     assert [decoder.decode(bytes.fromhex(block)) for block in blocks] == expected
 
 
-def test_what_we_encode_leaves_no_trace_in_the_table():
+def test_encoded_fields_are_not_added_to_the_dynamic_table():
     decoder = HeaderDecoder()
     fields = [("a", "b"), ("grpc-message", "x" * 300), ("long" * 60, ""), ("y", "é")]
     assert decoder.decode(b"".join(encode_field(*field) for field in fields)) == fields
@@ -91,13 +91,13 @@ def test_what_we_encode_leaves_no_trace_in_the_table():
         pytest.param(b"\x00\x84\xff\xff\xff\xff\x00", id="end symbol"),
     ],
 )
-def test_a_malformed_block_is_an_error_of_compression(block):
+def test_malformed_block_is_a_compression_error(block):
     with pytest.raises(Http2Error) as caught:
         HeaderDecoder().decode(block)
     assert caught.value.code == ErrorCode.COMPRESSION_ERROR
 
 
-def test_the_table_forgets_the_oldest_and_never_exceeds_its_size():
+def test_dynamic_table_evicts_the_oldest_entries():
     decoder = HeaderDecoder()
     entry = encode_field("n", "v" * 1000).replace(b"\x00", b"\x40", 1)
     for _ in range(10):
@@ -106,7 +106,7 @@ def test_the_table_forgets_the_oldest_and_never_exceeds_its_size():
     with pytest.raises(Http2Error):
         decoder.decode(b"\xc1")
     decoder.decode(encode_field("n", "v" * 5000).replace(b"\x00", b"\x40", 1))
-    with pytest.raises(Http2Error):  # one larger than the table has emptied it
+    with pytest.raises(Http2Error):  # the oversized entry emptied the table
         decoder.decode(b"\xbe")
 
 

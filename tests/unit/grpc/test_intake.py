@@ -1,4 +1,4 @@
-"""Messages of 5.x clients: every check with its status, and what a send is made of."""
+"""Validation and conversion of messages sent by gRPC clients."""
 
 import gzip
 import hashlib
@@ -40,7 +40,7 @@ def at(ms):
     return pb.Timestamp(seconds=ms // 1000, nanos=ms % 1000 * 1_000_000)
 
 
-def test_an_ordinary_message():
+def test_normal_message_is_converted():
     made = message(
         b"body",
         {"a": "1", "b": "zwei"},
@@ -64,7 +64,7 @@ def test_an_ordinary_message():
     }
 
 
-def test_special_messages():
+def test_fifo_delayed_and_half_messages_are_converted():
     _, properties, _ = sent(message(message_group="g"))
     assert properties["__SHARDINGKEY"] == "g"
     _, properties, _ = sent(message(delivery_timestamp=at(NOW_MS + 1)))
@@ -80,7 +80,7 @@ def test_special_messages():
 
 
 @pytest.mark.parametrize("packed", [gzip.compress(b"body", mtime=0), zlib.compress(b"body")])
-def test_compressed_bodies_are_stored_plain_for_consumers_of_all_kinds(packed):
+def test_compressed_bodies_are_stored_uncompressed(packed):
     digest = pb.Digest(type=DigestType.MD5, checksum=hashlib.md5(packed).hexdigest())
     made = message(packed, body_encoding=Encoding.GZIP, body_digest=digest)
     assert sent(made)[2] == b"body"
@@ -94,7 +94,7 @@ def test_compressed_bodies_are_stored_plain_for_consumers_of_all_kinds(packed):
         message(message_id="k" * 300, message_group="g", trace_context="c"),
     ],
 )
-def test_messages_are_composed_as_every_send_is_encoded(made):
+def test_fast_path_encodes_like_the_general_path(made):
     intake = MessageIntake(cluster_name="c", store_host=bytes(8), new_unique_key=str)
     checked = check_message(made, None, now_ms=NOW_MS, delay_max_ms=DAY_MS)
     host = b"hostport"
@@ -161,7 +161,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_breaks_a_rule_is_refused_with_its_status(name):
+def test_invalid_message_is_rejected_with_its_status(name):
     made, code = REFUSED[name]
     with pytest.raises(CallRefusedError) as caught:
         sent(made)
@@ -169,12 +169,12 @@ def test_what_breaks_a_rule_is_refused_with_its_status(name):
 
 
 @pytest.mark.parametrize("checksum", ["8cdc1683", "8CDC1683", "08CDC1683"])
-def test_a_crc_is_right_however_it_is_written(checksum):
+def test_crc_ignores_case_and_leading_zeros(checksum):
     digest = pb.Digest(type=DigestType.CRC32, checksum=checksum)
     assert sent(message(b"x", body_digest=digest))[2] == b"x"
 
 
-def test_a_topic_takes_all_four_types_unless_it_names_one():
+def test_topic_accepts_all_four_types_unless_configured_with_one():
     plain = TopicConfig(name="t")
     fifo = TopicConfig(name="t", attributes={"message.type": "FIFO"})
     mixed = TopicConfig(name="t", attributes={"message.type": "MIXED"})
@@ -189,7 +189,7 @@ def test_a_topic_takes_all_four_types_unless_it_names_one():
 
 @pytest.mark.parametrize("offset", [0, 1, 127, 128, 300, 2**40, 2**63 - 1])
 @pytest.mark.parametrize("length", [1, 34, 127, 128, 5000])
-def test_the_short_answer_is_the_usual_one(offset, length):
+def test_fast_path_response_matches_protobuf_serialization(offset, length):
     key = "k" * length
     ok = pb.Status(code=Code.OK, message="OK")
     entry = pb.SendResultEntry(status=ok, message_id=key, offset=offset)

@@ -1,4 +1,4 @@
-"""Which consumers the leader hears of, and what it is told to keep for them."""
+"""Reports to the leader on live gRPC consumers and the leases to renew for them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FIRST, SECOND = "connection 1", "connection 2"
 
 
 class Table:
-    """One push consumer `a`, and time that the test moves."""
+    """A consumer table with one push consumer, `a`, and a manual clock."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -48,12 +48,12 @@ def run(start: int) -> HeldRun:
 @pytest.fixture
 def table() -> Table:
     table = Table()
-    assert table.report().living == [Living("a")]  # it may hold something since before
+    assert table.report().living == [Living("a")]  # it may already have leases
     assert table.report() is None
     return table
 
 
-def test_what_a_consumer_still_has_after_a_moment_is_kept_for_it(table: Table) -> None:
+def test_messages_still_unacked_after_a_delay_are_reported(table: Table) -> None:
     table.give(run(0))
     table.give(run(1))
     assert table.report(SETTLED_S / 2) is None
@@ -62,7 +62,7 @@ def test_what_a_consumer_still_has_after_a_moment_is_kept_for_it(table: Table) -
     assert table.report(1) is None, "once is enough"
 
 
-def test_a_consumer_is_reported_as_long_as_it_gives_signs_of_life_and_holds_something(
+def test_consumer_is_reported_while_it_is_active_and_has_leases(
     table: Table,
 ) -> None:
     for _ in range(3):
@@ -83,14 +83,14 @@ def test_a_consumer_is_reported_as_long_as_it_gives_signs_of_life_and_holds_some
     assert len(table.table) == 0
 
 
-def test_an_answer_that_is_not_written_out_has_not_arrived(table: Table) -> None:
+def test_unflushed_response_does_not_count_as_delivered(table: Table) -> None:
     answer = table.give(run(0), unwritten_bytes=10)
     assert table.report(SETTLED_S) is None
     answer.unwritten_bytes = 0
     assert table.report(1).living == [Living("a", [run(0)])]
 
 
-def test_a_consumer_that_does_not_come_back_is_gone_and_so_is_what_was_on_its_way(
+def test_disconnected_consumer_expires_and_its_messages_are_returned(
     table: Table,
 ) -> None:
     table.give(run(0))
@@ -101,19 +101,19 @@ def test_a_consumer_that_does_not_come_back_is_gone_and_so_is_what_was_on_its_wa
     assert len(table.table) == 0
 
 
-def test_a_consumer_that_comes_back_keeps_what_it_had(table: Table) -> None:
+def test_reconnected_consumer_keeps_its_leases(table: Table) -> None:
     table.give(run(0))
     table.table.connection_lost(FIRST, table.now_s)
     table.now_s += 2
     table.seen(SECOND)
-    table.table.connection_lost(FIRST, table.now_s)  # told late: it is another one by now
-    # Whether the last messages had arrived, nobody knows: they are neither kept nor shown early.
+    table.table.connection_lost(FIRST, table.now_s)  # late: the consumer has reconnected
+    # Delivery of the last messages is unknown, so they are neither renewed nor released early.
     assert table.report(GONE_S) is None
     table.give(run(1))
     assert table.report(SETTLED_S).living == [Living("a", [run(1)])]
 
 
-def test_goodbye_is_certain_and_reported_until_the_leader_knows(table: Table) -> None:
+def test_termination_is_certain_and_reported_until_acknowledged(table: Table) -> None:
     table.table.left("a")
     first = table.table.report("r", table.now_s)
     assert first is not None
@@ -122,7 +122,7 @@ def test_goodbye_is_certain_and_reported_until_the_leader_knows(table: Table) ->
     assert table.report() is None
 
 
-def test_an_answer_that_got_lost_is_given_back_and_not_kept(table: Table) -> None:
+def test_messages_of_a_lost_response_are_returned(table: Table) -> None:
     runs = [run(0)]
     table.table.given("a", SimpleNamespace(unwritten_bytes=0), runs, table.now_s)
     table.table.not_given(runs, "a")
@@ -131,14 +131,14 @@ def test_an_answer_that_got_lost_is_given_back_and_not_kept(table: Table) -> Non
     assert table.report(5) is None
 
 
-def test_others_are_not_listed() -> None:
+def test_simple_and_anonymous_consumers_are_not_tracked() -> None:
     table = LiveConsumers(lambda _client_id: True, lambda _run: True)
     table.seen("simple", FIRST, 0, is_push=False)
     table.seen("", FIRST, 0, is_push=True)
     assert len(table) == 0
 
 
-def test_a_connection_takes_all_with_it_that_were_heard_there_last() -> None:
+def test_lost_connection_affects_only_consumers_last_seen_on_it() -> None:
     table = LiveConsumers(lambda _client_id: False, lambda _run: True)
     for client_id in "abc":
         table.seen(client_id, FIRST, 0, is_push=True)

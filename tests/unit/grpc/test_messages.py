@@ -1,4 +1,4 @@
-"""Stored messages as 5.x clients get them."""
+"""Encoding of stored messages for gRPC clients."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def received(**fields: object) -> ReceivedMessage:
     return ReceivedMessage(**{**defaults, **fields})  # type: ignore[arg-type]
 
 
-def test_what_every_message_has() -> None:
+def test_common_fields_are_encoded() -> None:
     message = encode_message(received(), TOPIC, receipt_handle="h")
     properties = message.system_properties
     assert (message.topic, message.body) == (TOPIC, b"four")
@@ -59,19 +59,19 @@ def test_what_every_message_has() -> None:
         {"TIMER_DELAY_MS": "3000", "TIMER_OUT_MS": "5000"},
     ],
 )
-def test_a_message_that_was_delayed_says_until_when(named: dict[str, str]) -> None:
+def test_delayed_message_has_its_delivery_timestamp(named: dict[str, str]) -> None:
     properties = encode_message(received(properties=named), TOPIC).system_properties
     assert properties.message_type == MessageType.DELAY
     assert milliseconds(properties.delivery_timestamp) == 5000
 
 
-def test_a_message_without_a_key_is_known_by_its_place() -> None:
+def test_message_without_unique_key_uses_its_offset_message_id() -> None:
     message = encode_message(received(properties={}), TOPIC)
     assert message.system_properties.message_id == received().offset_message_id
     assert not message.system_properties.HasField("receipt_handle")
 
 
-def test_properties_of_the_system_and_of_users() -> None:
+def test_system_and_user_properties_are_separated() -> None:
     named = {
         "UNIQ_KEY": "ID1",
         "TAGS": "a",
@@ -90,7 +90,7 @@ def test_properties_of_the_system_and_of_users() -> None:
     assert properties.delivery_attempt == 3
 
 
-def test_dead_letters_say_where_they_come_from() -> None:
+def test_dead_letter_has_its_original_topic_and_id() -> None:
     named = {"DLQ_ORIGIN_TOPIC": "orders", "DLQ_ORIGIN_MESSAGE_ID": "ID1"}
     letter = encode_message(received(properties=named), TOPIC).system_properties.dead_letter_queue
     assert (letter.topic, letter.message_id) == ("orders", "ID1")
@@ -103,7 +103,7 @@ def test_dead_letters_say_where_they_come_from() -> None:
         pytest.param(lz4.frame.compress(b"body"), MessageFlag.COMPRESSION_LZ4, id="lz4"),
     ],
 )
-def test_what_others_have_compressed_is_whole_again(stored: bytes, codec: MessageFlag) -> None:
+def test_compressed_bodies_are_decompressed(stored: bytes, codec: MessageFlag) -> None:
     flag = int(MessageFlag.COMPRESSED | codec)
     message = encode_message(received(body=stored, sys_flag=flag), TOPIC)
     assert message.body == b"body"
@@ -113,7 +113,7 @@ def test_what_others_have_compressed_is_whole_again(stored: bytes, codec: Messag
     )
 
 
-def test_a_damaged_body_does_not_keep_others_from_coming() -> None:
+def test_corrupt_compressed_body_is_passed_through() -> None:
     flag = int(MessageFlag.COMPRESSED | MessageFlag.COMPRESSION_ZLIB)
     message = encode_message(received(body=b"torn", sys_flag=flag), TOPIC)
     assert message.body == b"torn"

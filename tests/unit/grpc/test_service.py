@@ -1,4 +1,4 @@
-"""Calls of 5.x clients: decoding, refusals, and who the callers are."""
+"""The gRPC service: request decoding, error statuses and client tracking."""
 
 import asyncio
 import math
@@ -19,7 +19,7 @@ OK = pb.Status(code=Code.OK)
 
 
 class FakeCall:
-    """What the wire would make of a client's call."""
+    """A fake gRPC call that records its responses."""
 
     peer = "10.0.0.1:5"
     is_private = False
@@ -46,7 +46,7 @@ class FakeCall:
 
 
 class Family:
-    """Answers as its client's group says."""
+    """Handlers that raise the error selected by the resource name in the request."""
 
     def __init__(self):
         self.seen = []
@@ -82,7 +82,7 @@ def raise_what(name):
 
 
 def handler(connection, command):
-    """Stands for the dispatcher."""
+    """Respond in place of the remoting dispatcher."""
     ext = {"offset": 7, "asked": f"{command.ext['topic']}-{command.ext['queueId']}"}
     connection.reply(command, 0, ext)
 
@@ -124,7 +124,7 @@ async def answered(made, call, message):
         ("broken", Code.PROXY_TIMEOUT),
     ],
 )
-async def test_errors_travel_in_the_answer_and_broken_invariants_end_the_broker(name, code):
+async def test_errors_become_statuses_and_invariant_errors_are_fatal(name, code):
     made = service()
     group = pb.HeartbeatRequest(group=pb.Resource(name=name)).SerializeToString()
     call = await answered(made, FakeCall(), group)
@@ -138,7 +138,7 @@ async def test_errors_travel_in_the_answer_and_broken_invariants_end_the_broker(
     assert len(made.fatal) == (2 if name == "broken" else 0)
 
 
-async def test_malformed_requests_and_unknown_methods_are_refused():
+async def test_malformed_requests_and_unknown_methods_are_rejected():
     made = service()
     call = await answered(made, FakeCall(), b"\xff\xff")
     status = pb.HeartbeatResponse.FromString(call.answers[0]).status
@@ -148,7 +148,7 @@ async def test_malformed_requests_and_unknown_methods_are_refused():
     assert not made.family.seen
 
 
-async def test_clients_are_told_apart_and_forgotten_with_their_connection():
+async def test_clients_are_tracked_per_connection_until_it_is_lost():
     made = service()
     for client, connection in [("a", 1), ("b", 1), ("a", 1), ("a", 2), ("", 2)]:
         await answered(made, FakeCall(client=client, connection=connection), b"")
@@ -161,7 +161,7 @@ async def test_clients_are_told_apart_and_forgotten_with_their_connection():
     assert (a.is_closing, other.is_closing) == (True, False)
 
 
-async def test_a_connection_has_room_for_so_many_clients():
+async def test_clients_per_connection_are_limited():
     made = service()
     for number in range(CLIENTS_PER_CONNECTION_MAX + 1):
         call = await answered(made, FakeCall(client=f"c{number}"), b"")

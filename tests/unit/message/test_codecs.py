@@ -27,7 +27,7 @@ BATCH = bytes.fromhex(
 # --- batches ------------------------------------------------------------------------------------
 
 
-def test_batch_is_what_java_writes():
+def test_batch_encoding_matches_java():
     messages = [
         m.Message("T", b"a", tags="TagA"),
         m.Message("T", b"bc", tags="TagA"),
@@ -53,7 +53,7 @@ def test_batch_decodes():
 
 
 @pytest.mark.parametrize("cut", range(1, len(BATCH)))
-def test_torn_batch_is_refused(cut):
+def test_truncated_batch_is_rejected(cut):
     if cut == 0x2B:
         assert len(list(m.iter_batch(BATCH[:cut]))) == 1
         return
@@ -63,13 +63,13 @@ def test_torn_batch_is_refused(cut):
 
 @pytest.mark.parametrize("at", [0, 16, 21])
 @pytest.mark.parametrize("value", [b"\x7f\xff", b"\xff\xff"])
-def test_batch_with_bad_lengths_is_refused(at, value):
+def test_batch_with_bad_lengths_is_rejected(at, value):
     damaged = BATCH[:at] + value + BATCH[at + 2 :]
     with pytest.raises(MessageRejectedError):
         list(m.iter_batch(damaged))
 
 
-def test_batch_element_refuses_what_does_not_fit():
+def test_batch_element_rejects_oversized_fields():
     with pytest.raises(MessageRejectedError):
         m.encode_batch_element(b"", b"x" * 32768)
     with pytest.raises(MessageRejectedError):
@@ -114,7 +114,7 @@ def test_properties_are_read_leniently(raw, expected):
         {"a": "\ud800"},
     ],
 )
-def test_properties_that_would_come_back_different_are_refused(properties):
+def test_properties_that_cannot_round_trip_are_rejected(properties):
     with pytest.raises(MessageRejectedError):
         m.encode_properties(properties)
 
@@ -130,7 +130,7 @@ def test_one_property_is_found_without_decoding_the_others(end):
     assert m.get_property(b"", b"TAGS") is None
 
 
-def test_reserved_names_hold_every_property_constant():
+def test_reserved_names_include_system_properties():
     assert {m.Property.TAGS, m.Property.UNIQUE_KEY, "BUYER_ID"} <= m.RESERVED_PROPERTIES
     assert "color" not in m.RESERVED_PROPERTIES
 
@@ -147,11 +147,11 @@ def test_reserved_names_hold_every_property_constant():
         (0x001, "785eaba8a00c0000cf6d1e01"),
     ],
 )
-def test_what_java_compressed_is_inflated(flags, data):
+def test_bodies_compressed_by_java_are_decompressed(flags, data):
     assert m.decompress_body(bytes.fromhex(data), flags) == b"x" * 64
 
 
-def test_our_compression_round_trips():
+def test_compression_round_trips():
     body = b"abc" * 5000
     compressed, flags = m.compress_body(body)
     assert len(compressed) < len(body)
@@ -159,7 +159,7 @@ def test_our_compression_round_trips():
     assert m.decompress_body(compressed, flags) == body
 
 
-def test_what_does_not_shrink_stays():
+def test_incompressible_body_is_unchanged():
     assert m.compress_body(b"a") == (b"a", 0)
     assert m.decompress_body(b"a", 0x300) == b"a"
 
@@ -173,7 +173,7 @@ COMPRESSORS = {
 
 
 @pytest.mark.parametrize("kind", COMPRESSORS)
-def test_inflating_is_limited(kind):
+def test_decompressed_size_is_limited(kind):
     flags = 0x201 if kind == "stream" else kind
     bomb = COMPRESSORS[kind](bytes(3_000_000))
     assert len(m.decompress_body(bomb, flags, bytes_max=3_000_000)) == 3_000_000
@@ -182,7 +182,7 @@ def test_inflating_is_limited(kind):
 
 
 @pytest.mark.parametrize("kind", COMPRESSORS)
-def test_torn_and_damaged_bodies_are_refused(kind):
+def test_truncated_and_corrupt_bodies_are_rejected(kind):
     flags = 0x201 if kind == "stream" else kind
     whole = COMPRESSORS[kind](bytes(range(256)) * 20)
     for damaged in (whole[:-5], whole[:3], b"", b"\xff" * 40):
@@ -204,7 +204,7 @@ def test_torn_and_damaged_bodies_are_refused(kind):
         ("😀", 0xD83D * 31 + 0xDE00),
     ],
 )
-def test_hashes_are_those_of_java(text, expected):
+def test_hashes_match_java(text, expected):
     assert m.java_hash(text) == expected
     assert m.tag_hash(text) == expected
 
@@ -228,7 +228,7 @@ def test_offset_message_id_of_an_ipv6_host():
 
 
 @pytest.mark.parametrize("text", ["", "0A", "g" * 32, "0" * 31, "0" * 57, "0" * 34, " " * 32])
-def test_other_texts_are_no_message_ids(text):
+def test_malformed_offset_message_ids_are_rejected(text):
     with pytest.raises(InvalidParameterError):
         m.parse_offset_message_id(text)
 
@@ -251,12 +251,12 @@ def test_hosts_are_packed(ip, size, shown):
 @pytest.mark.parametrize(
     ("ip", "port"), [("nowhere", 1), ("", 1), ("10.0.0.1", 65536), ("::1", -1)]
 )
-def test_bad_hosts_are_refused(ip, port):
+def test_bad_hosts_are_rejected(ip, port):
     with pytest.raises(InvalidParameterError):
         m.pack_host(ip, port)
 
 
-def test_bad_packed_hosts_are_refused():
+def test_bad_packed_hosts_are_rejected():
     with pytest.raises(InvalidParameterError):
         m.unpack_host(b"123")
 
@@ -296,8 +296,8 @@ def test_unique_keys_survive_a_counter_overflow_within_a_millisecond():
     assert len({keys() for _ in range(70_000)}) == 70_000
 
 
-def test_many_unique_keys_are_those_of_many_calls():
-    """Over the end of a counter, of a month, and with a clock that goes back."""
+def test_bulk_unique_keys_match_individual_calls():
+    """Cover counter overflow, the end of a month and a clock that goes backwards."""
     start = int(time.mktime((2024, 2, 29, 23, 59, 59, 0, 0, -1)) * 1000) + 990
     clocks = [ManualClock(wall_ms=start) for _ in range(2)]
     one, many = (
@@ -319,19 +319,19 @@ def test_unique_keys_differ_between_processes_by_default():
 
 
 @pytest.mark.parametrize("name", ["a", "T_1-x", "%RETRY%g", "a|b", "x" * 127, "%DLQ%" + "g" * 250])
-def test_good_topics(name):
+def test_valid_topic_names_are_accepted(name):
     m.validate_topic(name)
 
 
 @pytest.mark.parametrize(
     "name", ["", "a b", "a/b", "..", "é", "x" * 128, "%DLQ%" + "g" * 251, "a\n", "٣", "a\x00"]
 )
-def test_bad_topics(name):
+def test_invalid_topic_names_are_rejected(name):
     with pytest.raises(InvalidParameterError):
         m.validate_topic(name)
 
 
-def test_groups():
+def test_group_names_are_validated():
     m.validate_group("g" * 120)
     for name in ("", "g" * 121, "a b", "a\n"):
         with pytest.raises(InvalidParameterError):

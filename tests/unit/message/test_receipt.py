@@ -1,4 +1,4 @@
-"""Receipt handles and the fields of a pop's answer, byte for byte as Java's clients have them."""
+"""Receipt handles and pop fields, byte-compatible with the Java client."""
 
 import pytest
 
@@ -26,7 +26,7 @@ HANDLE = ReceiptHandle(100, 1_700_000_000_000, 60_000, 0, "0", "broker-a", 3, 10
 TEXT = "100 1700000000000 60000 0 0 broker-a 3 105"
 
 
-def test_handles():
+def test_receipt_handle_round_trips():
     assert HANDLE.encode() == TEXT
     assert decode_receipt(TEXT) == HANDLE
     assert decode_receipt(TEXT.rpartition(" ")[0], 105) == HANDLE
@@ -44,12 +44,12 @@ def test_handles():
         "100  1700000000000 60000 0 0 broker-a 3",
     ],
 )
-def test_what_is_no_handle_is_refused(text):
+def test_malformed_receipt_handle_is_rejected(text):
     with pytest.raises(InvalidParameterError):
         decode_receipt(text)
 
 
-def test_the_fields_of_an_answer():
+def test_pop_response_fields_match_the_wire_format():
     assert encode_start_offsets([("t", 0, 5), ("%RETRY%g", 1, 7)]) == "0 0 5;1 1 7"
     assert encode_message_offsets([("t", 0, [5, 6, 9]), ("t", 1, [0])]) == "0 0 5,6,9;0 1 0"
     assert encode_order_counts([("t", 0, 5, 1), ("t", 0, 6, 2)]) == "0 qo0%5 1;0 qo0%6 2"
@@ -59,7 +59,7 @@ def test_the_fields_of_an_answer():
         decode_start_offsets("0 0")
 
 
-def test_marks():
+def test_retry_mark_depends_on_the_topic_name():
     marks = [retry_mark(topic) for topic in ("t", "%RETRY%g", "%RETRY%g_t", "%RETRY%g+t")]
     assert marks == ["0", "1", "1", "2"]
 

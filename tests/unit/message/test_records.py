@@ -36,7 +36,7 @@ FIELDS = {
 }
 
 
-def test_stored_message_is_what_java_writes():
+def test_stored_message_encoding_matches_java():
     assert m.encode_stored(**FIELDS) == STORED
 
 
@@ -140,14 +140,14 @@ def test_bodies_may_be_views():
     assert m.encode_stored(**{**FIELDS, "body": view}) == STORED
 
 
-def test_several_messages_follow_each_other():
+def test_concatenated_messages_are_decoded():
     messages = list(m.iter_stored(STORED * 3, verify_crc=True, broker_name="b"))
     assert [message.broker_name for message in messages] == ["b"] * 3
     assert list(m.iter_stored(b"")) == []
 
 
 @pytest.mark.parametrize("cut", range(len(STORED)))
-def test_torn_messages_are_refused(cut):
+def test_truncated_messages_are_rejected(cut):
     with pytest.raises(RemoteProtocolError):
         m.decode_stored(STORED[:cut])
     with pytest.raises(RemoteProtocolError):
@@ -169,7 +169,7 @@ def test_torn_messages_are_refused(cut):
         pytest.param(103, b"\x00\x00", id="properties too short"),
     ],
 )
-def test_damaged_messages_are_refused(at, value):
+def test_corrupt_messages_are_rejected(at, value):
     damaged = STORED[:at] + value + STORED[at + len(value) :]
     with pytest.raises(RemoteProtocolError):
         m.decode_stored(damaged)
@@ -177,7 +177,7 @@ def test_damaged_messages_are_refused(at, value):
         m.decode_run(STORED + damaged)
 
 
-def test_a_wrong_checksum_is_found_on_request():
+def test_checksum_is_verified_on_request():
     damaged = STORED.replace(b"hello", b"hallo")
     assert m.decode_stored(damaged).body == b"hallo"
     with pytest.raises(RemoteProtocolError, match="checksum"):
@@ -195,7 +195,7 @@ def test_a_wrong_checksum_is_found_on_request():
         ("born_host", b"1234"),
     ],
 )
-def test_what_does_not_fit_the_layout_is_refused(field, value):
+def test_fields_that_do_not_fit_the_layout_are_rejected(field, value):
     with pytest.raises(MessageRejectedError):
         m.encode_stored(**{**FIELDS, field: value})
 
@@ -207,6 +207,6 @@ def test_keys_may_not_contain_spaces():
             m.message_properties(m.Message("T", b"", keys=keys))
 
 
-def test_a_tag_that_no_subscription_can_name_is_refused():
+def test_tag_containing_the_filter_separator_is_rejected():
     with pytest.raises(MessageRejectedError, match="nobody could subscribe"):
         m.message_properties(m.Message("t", b"", tags="created||paid"))

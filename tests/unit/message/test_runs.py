@@ -1,4 +1,4 @@
-"""Messages that are alike are decoded together, with the same result as one after the other."""
+"""The batch decoder gives the same results as decoding messages one at a time."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def record(number: int, properties: bytes, born_host: bytes = HOSTS[0]) -> bytes
 
 
 def check(body: bytes) -> list[m.ReceivedMessage]:
-    """Returns the messages of a run; they, or the error, are those of one after the other."""
+    """Decode a batch and assert that both decoders agree on the messages or error."""
     try:
         plain = list(m.iter_stored(body, broker_name="b"))
     except RemoteProtocolError as error:
@@ -59,23 +59,23 @@ def test_any_byte_may_differ_from_the_neighbours(rest: bytes, change: int) -> No
 @pytest.mark.parametrize(
     "properties",
     [
-        b"TAGS\x01%d\x02",  # none
+        b"TAGS\x01%d\x02",  # no unique key
         b"UNIQ_KEY\x0112345%d\x02",  # short
         b"UNIQ_KEY\x01%d0123456789ABCDEF0123456789ABCDEF\x02",  # long
         b"ANY_NAME" + KEY.removeprefix(b"UNIQ_KEY"),
-        b"A\x01b\x02" + KEY,  # not in front
+        b"A\x01b\x02" + KEY,  # not the first property
         KEY + b"UNIQ_KEY\x01again\x02",
         KEY + b"\xff\x01\xfe\x02",
     ],
 )
-def test_other_keys_than_ours_are_decoded_like_any(properties: bytes) -> None:
+def test_unusual_unique_keys_are_decoded_correctly(properties: bytes) -> None:
     records = [record(number, properties % number) for number in range(5)]
-    # Also where one that is like ours comes before them.
+    # Also check them after a message with a standard key.
     assert len(check(b"".join(records))) == 5
     assert len(check(b"".join([record(0, KEY % 0 + b"x" * 4), *records]))) == 6
 
 
-def test_each_message_has_properties_of_its_own() -> None:
+def test_messages_do_not_share_a_properties_dict() -> None:
     messages = check(b"".join(record(number, KEY % number) for number in range(5)))
     messages[2].properties["mine"] = "1"
     assert ["mine" in each.properties for each in messages] == [False, False, True, False, False]
@@ -99,7 +99,7 @@ def test_properties_of_one_length_may_differ() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 40])
 def test_a_body_of_negative_length_is_an_error(size: int) -> None:
-    # The number fits the size, and what would then be read is the end of the message before.
+    # The body length is consistent with the total size and points into the previous message.
     good = record(1, KEY % 1)
     wrong = bytearray(record(2, KEY % 2))
     wrong[0:4] = size.to_bytes(4, "big")
@@ -107,7 +107,7 @@ def test_a_body_of_negative_length_is_an_error(size: int) -> None:
     assert check(good + good + bytes(wrong)) == []
 
 
-def test_a_run_that_is_cut_off_is_an_error() -> None:
+def test_truncated_batch_fails_like_the_single_message_decoder() -> None:
     body = b"".join(record(number, KEY % number) for number in range(5))
     for end in range(len(body)):
         check(body[:end])

@@ -35,7 +35,7 @@ DELIVERED = Delivered(
     time_ms=1_700_000_000_017,
     group="cg",
 )
-# As the original's encoder lays them out.
+# The layout written by RocketMQ's encoder.
 WIRE = (
     b"Pub\x011700000000000\x01DefaultRegion\x01pg\x01t\x01ID1\x01a\x01k1 k2\x0110.0.0.1:10911"
     b"\x015\x013\x010\x01OFF\x01true\x02"
@@ -44,13 +44,13 @@ WIRE = (
 )
 
 
-def test_records_as_they_stand_on_the_wire():
+def test_records_match_the_wire_format():
     assert encode_trace([PUBLISHED, DELIVERING, DELIVERED]) == WIRE
     assert decode_trace(WIRE) == [PUBLISHED, DELIVERING, DELIVERED]
 
 
 def test_no_field_is_empty_at_the_end_of_a_record():
-    """Java's reader drops such a field and fails for want of it."""
+    """The Java decoder drops an empty trailing field and then fails on its absence."""
     bare = [
         Published(time_ms=1, group="g", topic="t", message_id="I"),
         Delivering(time_ms=1, group="g", request_id="R", message_id="I"),
@@ -62,7 +62,7 @@ def test_no_field_is_empty_at_the_end_of_a_record():
     assert decode_trace(body) == bare
 
 
-def test_older_and_newer_senders():
+def test_older_and_newer_record_formats_are_decoded():
     old = b"Pub\x011\x01R\x01pg\x01t\x01ID\x01\x01\x01h:1\x015\x013\x010\x01true\x02"
     (found,) = decode_trace(old)
     assert (found.success, found.offset_message_id) == (True, "")
@@ -72,19 +72,19 @@ def test_older_and_newer_senders():
     assert (short.time_ms, short.group, short.success) == (0, "", True)
 
 
-def test_what_is_torn_or_unknown_is_left_out():
+def test_truncated_and_unknown_records_are_skipped():
     assert decode_trace(b"") == []
     assert decode_trace(b"EndTransaction\x011\x02Recall\x01\x02Pub\x011\x02\xff\xfe\x02") == []
     assert len(decode_trace(WIRE + b"Pub\x01")) == 3
 
 
-def test_separators_in_tags_and_keys_do_no_harm():
+def test_separators_in_tags_and_keys_become_spaces():
     odd = Published(time_ms=1, group="g", topic="t", message_id="I", tags="a\x01b", keys="c\x02d")
     (found,) = decode_trace(encode_trace([odd]))
     assert (found.tags, found.keys, found.message_id) == ("a b", "c d", "I")
 
 
-def test_the_story_of_a_message():
+def test_records_are_merged_into_a_message_timeline():
     other = Delivering(time_ms=5, group="x", request_id="R9", message_id="ID9")
     open_ = Delivering(time_ms=1_700_000_000_020, group="cg", request_id="R2", message_id="ID1")
     rows = story("ID1", [DELIVERED, other, open_, DELIVERING, PUBLISHED, PUBLISHED])

@@ -1,4 +1,4 @@
-"""Names of hosts: answers that come late, change, or never come."""
+"""The DNS cache with slow, changing and failing lookups."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DEADLINE_S = 60
 
 
 class Dns:
-    """A resolver that answers what the test hands it, when the test does."""
+    """A fake resolver that blocks until the test supplies a result."""
 
     def __init__(self):
         self.asked = queue.SimpleQueue()
@@ -45,7 +45,7 @@ def failure(number):
 
 
 async def answered(names, host):
-    """Waits until no look-up is under way, and then lets its answer get old."""
+    """Wait until no lookup of `host` is in flight."""
     async with asyncio.timeout(DEADLINE_S):
         while host in names._under_way:
             await asyncio.sleep(0.001)
@@ -53,7 +53,7 @@ async def answered(names, host):
 
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch):
-    """New answers come, however slow the machine is; tests of late ones say so."""
+    """Always wait for fresh results, even on a slow machine, unless a test overrides."""
     monkeypatch.setattr(lookup, "PATIENCE_S", DEADLINE_S)
 
 
@@ -73,7 +73,7 @@ def names(dns, clock):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "[::1]", "fe80::1%eth0"])
-def test_an_address_needs_no_thread_no_clock_and_no_turn_of_the_loop(host):
+def test_ip_address_resolves_without_thread_clock_or_suspension(host):
     def never(*_args):
         raise AssertionError
 
@@ -85,9 +85,9 @@ def test_an_address_needs_no_thread_no_clock_and_no_turn_of_the_loop(host):
     assert done.value.value == [host.strip("[]")] == names.find_blocking(host)
 
 
-def test_a_look_up_outlives_the_attempt_that_began_it(names, dns):
+def test_lookup_continues_after_its_caller_times_out(names, dns):
     async def main():
-        for _ in range(3):  # a silent server: attempts end sooner than the resolver
+        for _ in range(3):  # each attempt times out before the resolver returns
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.01):
                     await names.find("far")
@@ -100,7 +100,7 @@ def test_a_look_up_outlives_the_attempt_that_began_it(names, dns):
     assert dns.asked.qsize() == 1
 
 
-async def test_a_name_that_points_elsewhere_is_noticed(names, dns, clock):
+async def test_changed_address_is_noticed_after_the_cache_expires(names, dns, clock):
     dns.answer(["10.0.0.1"], ["10.0.0.2"])
     assert await names.find("moves") == ["10.0.0.1"]
     clock.advance(FRESH_S * 0.9)
@@ -109,7 +109,7 @@ async def test_a_name_that_points_elsewhere_is_noticed(names, dns, clock):
     assert await names.find("moves") == ["10.0.0.2"]
 
 
-def test_an_old_answer_does_where_the_new_one_is_late(names, dns, clock, monkeypatch):
+def test_stale_result_is_used_while_the_refresh_is_slow(names, dns, clock, monkeypatch):
     monkeypatch.setattr(lookup, "PATIENCE_S", 0.02)
 
     async def main():
@@ -126,9 +126,7 @@ def test_an_old_answer_does_where_the_new_one_is_late(names, dns, clock, monkeyp
     asyncio.run(main())
 
 
-async def test_servers_in_trouble_take_no_answer_away_but_a_name_that_is_gone_is_gone(
-    names, dns, clock
-):
+async def test_temporary_failure_keeps_the_cache_but_unknown_name_clears_it(names, dns, clock):
     dns.answer(["10.0.0.1"], failure(socket.EAI_AGAIN), failure(socket.EAI_NONAME))
     await names.find("moves")
     clock.advance(60)
@@ -141,8 +139,8 @@ async def test_servers_in_trouble_take_no_answer_away_but_a_name_that_is_gone_is
         await names.find("moves")
 
 
-async def test_names_wait_for_threads_not_for_each_other(names, dns):
-    before = set(threading.enumerate())  # of other tests
+async def test_lookups_run_concurrently_on_a_bounded_number_of_threads(names, dns):
+    before = set(threading.enumerate())  # threads of other tests
     finding = [asyncio.create_task(names.find(f"h{n}")) for n in range(THREADS_MAX + 10)]
     async with asyncio.timeout(DEADLINE_S):
         while dns.asked.qsize() < THREADS_MAX:
@@ -151,11 +149,11 @@ async def test_names_wait_for_threads_not_for_each_other(names, dns):
     assert sum(thread.name == "look-up" for thread in began) <= THREADS_MAX
     dns.answer(*[["10.0.0.1"]] * len(finding))
     assert await asyncio.gather(*finding) == [["10.0.0.1"]] * len(finding)
-    dns.answer(["10.0.0.2"])  # the threads have ended, another one takes up the work
+    dns.answer(["10.0.0.2"])  # the threads have exited, so a new thread starts
     assert await names.find("last") == ["10.0.0.2"]
 
 
-def test_names_are_met_once_and_not_for_ever(names, dns, monkeypatch):
+def test_prefetch_resolves_each_name_once_with_a_timeout(names, dns, monkeypatch):
     monkeypatch.setattr(lookup, "MEET_S", 0.02)
 
     async def main():
@@ -171,20 +169,20 @@ def test_names_are_met_once_and_not_for_ever(names, dns, monkeypatch):
     asyncio.run(main())
 
 
-def test_what_is_kept_is_bounded():
+def test_cache_size_is_bounded():
     names = Lookups(lambda _host: ["10.0.0.1"])
     for number in range(NAMES_MAX + 10):
         names.find_blocking(f"h{number}")
     assert len(names._answers) == NAMES_MAX
 
 
-def test_names_that_are_none_have_no_address():
+def test_invalid_names_raise_os_error():
     for host in ("a..b", "x" * 300, "nowhere.invalid"):
         with pytest.raises(OSError):
             Lookups().find_blocking(host)
 
 
-def test_neither_the_end_of_a_process_nor_a_fork_waits_for_a_silent_server():
+def test_hung_lookup_blocks_neither_exit_nor_fork():
     program = """
 import asyncio, os, threading
 from dledger.net.dns import Lookups
@@ -211,7 +209,7 @@ else:
     assert os.waitpid(child, 0)[1] == 0
     print("ends")
 """
-    # Python 3.12 and later warn of every fork beside threads, which is what this is about.
+    # Python 3.12 and later warn about forking with threads, which this test does on purpose.
     command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", program]
     done = subprocess.run(command, timeout=DEADLINE_S, capture_output=True)
     assert (done.stdout, done.stderr) == (b"ends\n", b"")
@@ -224,9 +222,7 @@ def listener():
 
 
 @pytest.mark.parametrize("first", ["127.0.0.2", "192.0.2.1"])
-def test_the_next_address_is_tried_where_the_first_is_refused_or_silent(
-    listener, monkeypatch, first
-):
+def test_next_address_is_tried_if_the_first_fails_or_hangs(listener, monkeypatch, first):
     port = listener.getsockname()[1]
     monkeypatch.setattr(lookup, "PATIENCE_S", 0.05)
     monkeypatch.setattr(lookup, "NAMES", Lookups(lambda _host: [first, "127.0.0.1"]))
@@ -248,7 +244,7 @@ def test_the_next_address_is_tried_where_the_first_is_refused_or_silent(
     asyncio.run(main())
 
 
-def test_a_dialer_finds_a_host_that_has_moved(listener, monkeypatch, dns, clock):
+def test_reconnect_finds_a_host_that_has_moved(listener, monkeypatch, dns, clock):
     port = listener.getsockname()[1]
     monkeypatch.setattr(lookup, "NAMES", Lookups(dns, clock))
     dns.answer(["127.0.0.2"], ["127.0.0.1"])
@@ -263,7 +259,7 @@ def test_a_dialer_finds_a_host_that_has_moved(listener, monkeypatch, dns, clock)
     asyncio.run(main())
 
 
-def test_who_waits_for_a_name_is_told_so(monkeypatch, dns):
+def test_connect_timeout_reports_a_pending_dns_lookup(monkeypatch, dns):
     monkeypatch.setattr(lookup, "NAMES", Lookups(dns))
 
     async def main():

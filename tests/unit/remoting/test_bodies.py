@@ -1,4 +1,4 @@
-"""Bodies: what we write is standard JSON, what we read is anything that Java servers write."""
+"""Remoting bodies: encoding, and lenient decoding of the JSON that Java servers write."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dledger.remoting import bodies as b
 from dledger.remoting.bodies import admin
 from dledger.remoting.bodies.pop import decode_request_mode
 
-# --- the tolerant reader ------------------------------------------------------------------------
+# --- lenient JSON -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ from dledger.remoting.bodies.pop import decode_request_mode
         ("5", 5),
     ],
 )  # fmt: skip
-def test_keys_may_be_bare(text, value):
+def test_keys_may_be_unquoted(text, value):
     assert b.parse_lenient_json(text.encode()) == value
 
 
@@ -42,13 +42,13 @@ def test_keys_may_be_bare(text, value):
         "{1:2}x", "{'a':1}", '{1:"', '{1:"\\x"}', "{1:+1}", "{1:nan}",
     ],
 )  # fmt: skip
-def test_what_is_no_json_is_refused(text):
+def test_invalid_json_is_rejected(text):
     with pytest.raises(MalformedBodyError):
         b.parse_lenient_json(text.encode())
 
 
 @pytest.mark.parametrize("opening", [b"[", b"{1:", b"{", b"{{1:", b'{"a":['])
-def test_deep_nesting_is_refused(opening):
+def test_deep_nesting_is_rejected(opening):
     with pytest.raises(MalformedBodyError):
         b.parse_lenient_json(opening * 100_000)
 
@@ -62,7 +62,7 @@ def test_deep_nesting_is_refused(opening):
         (rb"\\ud83d \ud83d", "\\ud83d \ufffd"),
     ],
 )
-def test_what_is_no_character_is_replaced(written, read):
+def test_invalid_characters_are_replaced(written, read):
     assert b.parse_lenient_json(b'{"a":"%b"}' % written) == {"a": read}
     heartbeat = b.decode_heartbeat(b'{"clientID":"%b"}' % written)
     assert heartbeat.client_id == read
@@ -80,7 +80,7 @@ HEARTBEAT = b"""{"clientID":"10.0.0.9@4711#88","heartbeatFingerprint":0,"without
      "classFilterMode":false}]}]}"""
 
 
-def test_heartbeats_of_cpp_clients_have_numbers_for_names():
+def test_cpp_heartbeats_use_numeric_enums():
     heartbeat = b.decode_heartbeat(
         b'{"clientID":"c","consumerDataSet":[{"groupName":"g","consumeType":1,"messageModel":1,'
         b'"consumeFromWhere":4,"subscriptionDataSet":[{"topic":"T","subString":"*"}]}]}'
@@ -160,7 +160,7 @@ ROUTE = b.TopicRouteData(
 )
 
 
-def test_route_is_written_for_all_clients():
+def test_route_encoding_is_compatible_with_all_clients():
     assert json.loads(b.encode_topic_route(ROUTE)) == {
         "brokerDatas": [
             {
@@ -191,7 +191,7 @@ def test_order_configuration_of_a_route():
     assert b.decode_topic_route(b.encode_topic_route(route)) == route
 
 
-def test_route_of_an_original_nameserver():
+def test_route_from_a_rocketmq_nameserver():
     route = b.decode_topic_route(
         b'{"brokerDatas":[{"brokerAddrs":{0:"10.0.0.1:1",2:"10.0.0.2:1"},"brokerName":"broker-a",'
         b'"cluster":"C","zoneName":null}],"filterServerTable":{},"orderTopicConf":null,'
@@ -234,7 +234,7 @@ BODY = b.RegisterBrokerBody(
 )
 
 
-def test_registration_of_an_original_broker():
+def test_registration_from_a_rocketmq_broker():
     assert b.decode_register_broker(REGISTRATION) == BODY
 
 
@@ -243,7 +243,7 @@ def test_registration_without_body():
     assert b.decode_register_broker(b"{}") == b.RegisterBrokerBody()
 
 
-def test_registration_with_odd_versions():
+def test_registration_with_large_or_null_version_counter():
     data = REGISTRATION.replace(b'"counter":1', b'"counter":99999999999')
     assert b.decode_register_broker(data).data_version.counter == 99999999999
     data = REGISTRATION.replace(b'"counter":1', b'"counter":null')
@@ -277,7 +277,7 @@ def compressed_registration(line: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("end", [b"", bytes(4)])
-def test_compressed_registration_of_an_original_broker(end):
+def test_compressed_registration_from_a_rocketmq_broker(end):
     data = zlib.compress(compressed_registration(b"T 4 4 6 SINGLE_TAG {}") + end)
     assert b.decode_register_broker(data, compressed=True) == BODY
 
@@ -290,7 +290,7 @@ def test_bad_topic_lines(line):
         b.decode_register_broker(zlib.compress(compressed_registration(line)), compressed=True)
 
 
-def test_torn_compressed_registrations():
+def test_truncated_compressed_registrations_are_rejected():
     whole = compressed_registration(b"T 4 4 6 SINGLE_TAG {}")
     for cut in range(len(whole)):
         with pytest.raises(MalformedBodyError):
@@ -319,7 +319,7 @@ def test_topic_and_group_tables():
     assert b.decode_group_table(b.encode_group_table(groups)) == groups
 
 
-def test_group_of_an_original_tool():
+def test_consumer_group_config_from_a_rocketmq_tool():
     group = b.decode_group_config(
         b'{"groupName":"g","consumeEnable":true,"retryMaxTimes":5,"brokerId":0,'
         b'"groupRetryPolicy":{"type":"CUSTOMIZED"},"subscriptionDataSet":null,"attributes":null}'
@@ -411,8 +411,8 @@ QUEUE_KEY = b'{"brokerName":"broker-a","queueId":1,"topic":"T"}'
         ),
     ],
 )
-def test_queues_are_keys_as_the_original_writes_them(encode, decode, value):
-    """Its tools from 5.4 on read no other ones; our first release wrote them as quoted texts."""
+def test_queue_keys_are_encoded_as_in_rocketmq(encode, decode, value):
+    """RocketMQ 5.4+ tools read only this form. dledger's first release quoted keys."""
     data = encode(value)
     assert b"{" + QUEUE_KEY + b":" in data
     assert decode(data) == value
@@ -420,7 +420,7 @@ def test_queues_are_keys_as_the_original_writes_them(encode, decode, value):
     assert decode(data.replace(QUEUE_KEY, quoted)) == value
 
 
-def test_what_consumers_hold_and_how_far_groups_are_has_queues_as_keys():
+def test_consumer_status_and_consume_stats_use_queue_keys():
     assert admin.encode_consumer_status({"c1": {QUEUE: 7}}) == (
         b'{"consumerTable":{"c1":{%b:7}},"messageQueueTable":{}}' % QUEUE_KEY
     )
@@ -428,7 +428,7 @@ def test_what_consumers_hold_and_how_far_groups_are_has_queues_as_keys():
     assert QUEUE_KEY + b":" in admin.encode_broker_consume_stats("h:1", {"g": [stats]})
 
 
-def test_stats_of_an_original_broker():
+def test_stats_from_a_rocketmq_broker():
     stats = b.decode_topic_stats(
         b'{"offsetTable":{{"brokerName":"broker-a","queueId":1,"topic":"T"}:{"lastUpdateTimestamp":9,'
         b'"maxOffset":2,"minOffset":1}},"topicPutTps":0.0}'

@@ -1,4 +1,4 @@
-"""Commands: both header encodings, coercion, and what other clients write."""
+"""Remoting commands: JSON and binary headers, type coercion and client variants."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def same(command: Command) -> tuple[object, ...]:
     return c.code, c.opaque, c.flag, c.version, c.language, c.remark, c.body, c.ext
 
 
-# --- the vectors --------------------------------------------------------------------------------
+# --- test vectors -------------------------------------------------------------------
 
 
 def test_json_request():
@@ -86,16 +86,16 @@ def test_binary_oneway_with_a_code_cut_to_16_bits():
 
 
 @pytest.mark.parametrize("code", [*range(200050, 200057), 200151])
-def test_pop_codes_come_back_from_binary_headers(code):
+def test_pop_codes_are_restored_from_binary_headers(code):
     assert decode(encode_binary(code, 1)).code == code
 
 
-def test_response_codes_of_binary_headers_stay():
+def test_response_codes_in_binary_headers_are_unchanged():
     assert decode(encode_binary(3442, 1, flag=1)).code == 3442
     assert decode(encode_binary(-1000, 1, flag=1)).code == -1000
 
 
-# --- what we write ------------------------------------------------------------------------------
+# --- encoding -----------------------------------------------------------------------
 
 
 def test_response_without_fields_has_no_ext_fields():
@@ -111,7 +111,7 @@ def test_response_without_fields_has_no_ext_fields():
     }
 
 
-def test_response_fields_are_texts():
+def test_response_fields_are_strings():
     class Color(Enum):
         RED = "red"
 
@@ -134,7 +134,7 @@ def test_request_flags():
     assert decode(encode_response(0, 1)).is_response
 
 
-def test_header_records_are_taken_as_fields():
+def test_header_structs_are_encoded_as_ext_fields():
     header = h.PullMessageResponse(next_begin_offset=5, offset_min=1, offset_max=9)
     command = decode(encode_response(0, 1, header))
     assert command.ext == {
@@ -146,13 +146,13 @@ def test_header_records_are_taken_as_fields():
     assert command.header(h.PullMessageResponse) == header
 
 
-def test_what_cannot_be_encoded_is_our_error():
+def test_unencodable_field_raises_local_protocol_error():
     with pytest.raises(LocalProtocolError):
         encode_ext({"a": "\ud800"})
     assert b"ud800" in encode_response(1, 1, None, "\ud800")
 
 
-# --- what others write --------------------------------------------------------------------------
+# --- decoding input from other clients ----------------------------------------------
 
 V2_TEXTS = {
     "a": "pg",
@@ -181,7 +181,7 @@ V2 = h.SendMessageHeaderV2(
     batch=True,
     broker_name="broker-a",
 )
-# C++ writes numbers and booleans as such; Node whatever its values happen to be.
+# The C++ client writes native numbers and booleans. The Node client writes any type.
 V2_NUMBERS = V2_TEXTS | {
     "d": 4,
     "e": -1,
@@ -215,7 +215,7 @@ def test_names_that_look_like_numbers_stay_as_written():
     assert (header.topic, header.key) == ("42", "007")
 
 
-def test_ext_is_all_texts():
+def test_ext_values_are_coerced_to_strings():
     command = of_ext({"a": 1, "b": True, "c": False, "d": None, "e": "x", "f": 1.5, "g": [1]})
     assert command.ext == {"a": "1", "b": "true", "c": "false", "e": "x", "f": "1.5", "g": "[1]"}
     assert command.ext is command.ext
@@ -256,7 +256,7 @@ def test_fields_missing_from_binary_headers_are_named():
 
 
 @pytest.mark.parametrize("ext", [[1], "x", 5])
-def test_ext_that_is_no_object(ext):
+def test_non_object_ext_is_rejected(ext):
     command = of_ext(ext)
     with pytest.raises(InvalidParameterError):
         _ = command.ext
@@ -265,7 +265,7 @@ def test_ext_that_is_no_object(ext):
 
 
 @pytest.mark.parametrize("odd", ["你".encode("gbk"), rb"\ud83d", b"\xff"])
-def test_text_that_is_no_text_costs_nothing_but_itself(odd):
+def test_invalid_text_affects_only_its_own_field(odd):
     header = b'{"code":1,"remark":"a%b","extFields":{"topic":"t%b","b":"c"}}' % (odd, odd)
     command = decode_command(Frame(0, header, b""))
     assert command.remark.strip("\ufffd") == "a"
@@ -273,7 +273,7 @@ def test_text_that_is_no_text_costs_nothing_but_itself(odd):
     assert command.ext["b"] == "c"
 
 
-def test_binary_text_that_is_no_text_costs_nothing_but_itself():
+def test_invalid_text_in_a_binary_header_is_replaced():
     header = encode_binary(1, 1, {"topic": "xyz"}, remark="xyz")[8:].replace(b"xyz", b"x\xc4\xe3")
     command = decode_command(Frame(1, header, b""))
     assert (command.remark, command.ext) == ("x\ufffd\ufffd", {"topic": "x\ufffd\ufffd"})
@@ -307,13 +307,13 @@ def test_lenient_headers(header):
         b'{"x":' * 100_000,
     ],
 )
-def test_headers_that_are_no_commands(header):
+def test_malformed_json_headers_are_rejected(header):
     with pytest.raises(RemoteProtocolError):
         decode_command(Frame(0, header, b""))
 
 
 @pytest.mark.parametrize("cut", range(35))
-def test_torn_binary_headers(cut):
+def test_truncated_binary_headers_are_rejected(cut):
     header = BINARY_REQUEST[8:43]
     with pytest.raises(RemoteProtocolError):
         decode_command(Frame(1, header[:cut], b""))
@@ -333,7 +333,7 @@ def test_torn_binary_headers(cut):
         pytest.param(30, "00000000", id="short value"),
     ],
 )
-def test_damaged_binary_headers(at, value):
+def test_corrupt_binary_headers_are_rejected(at, value):
     header = bytearray(BINARY_REQUEST[8:43])
     header[at : at + len(value) // 2] = bytes.fromhex(value)
     with pytest.raises(RemoteProtocolError):
@@ -392,7 +392,7 @@ def test_absent_and_empty_optional_fields_are_not_sent():
     assert h.to_ext(header) == {"clientID": ""}
 
 
-def test_our_term_travels_with_a_registration():
+def test_registration_carries_the_raft_term():
     ext = h.to_ext(
         nh.RegisterBrokerHeader(
             broker_name="b", broker_address="a:1", cluster_name="c", broker_id=0, term=7
@@ -414,7 +414,7 @@ def test_our_term_travels_with_a_registration():
         (ValueError("bad"), 1, "unknown"),
     ],
 )
-def test_errors_travel_with_their_outcome(error, code, outcome):
+def test_error_responses_carry_their_outcome(error, code, outcome):
     answer, ext, remark = error_answer(error)
     assert (answer, ext) == (code, {"dlOutcome": outcome})
     assert "bad" in remark
@@ -423,6 +423,6 @@ def test_errors_travel_with_their_outcome(error, code, outcome):
     assert (back.code, back.definite) == (code, outcome == "refused")
 
 
-def test_errors_of_servers_without_our_fields():
+def test_outcome_is_inferred_from_the_code_without_dledger_fields():
     assert response_error(decode(encode_response(17, 1))).definite
     assert not response_error(decode(encode_response(1, 1))).definite

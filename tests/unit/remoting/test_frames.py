@@ -1,4 +1,4 @@
-"""Frames: the golden vectors, lengths that lie, and the cost of many or large frames."""
+"""Remoting frames: test vectors, invalid lengths, and copying and allocation costs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_frame_layout():
     assert encode_frame(b"hdr", b"body", header_type=1).hex() == "0000000b01000003686472626f6479"
 
 
-def test_frames_of_one_read():
+def test_several_frames_in_one_read():
     data = frame(b"{1}", b"a") + frame(b"{22}") + frame(b"", b"b", 1)
     assert list(decode_frames(data)) == [
         Frame(0, b"{1}", b"a"),
@@ -28,7 +28,7 @@ def test_frames_of_one_read():
     ]
 
 
-def test_more_data_before_the_frames_are_taken():
+def test_data_accumulates_until_frames_are_read():
     decoder = FrameDecoder()
     for number in range(5):
         decoder.receive_data(frame(b"{%d}" % number))
@@ -62,7 +62,7 @@ def test_pieces_of_any_size(size):
         pytest.param(b"PROXY TCP4 ", id="PROXY"),
     ],
 )
-def test_too_long_frames_are_refused_by_their_first_bytes(data):
+def test_oversized_frames_are_rejected_by_their_first_bytes(data):
     decoder = FrameDecoder()
     decoder.receive_data(data)
     tracemalloc.start()
@@ -87,14 +87,14 @@ def test_too_long_frames_are_refused_by_their_first_bytes(data):
         pytest.param(b"\x00\x10\x00\x00\x00\xff\xff\xff", id="header longer than a long frame"),
     ],
 )
-def test_lengths_that_disagree_are_refused_before_the_rest_has_come(data):
+def test_inconsistent_lengths_are_rejected_before_the_body_arrives(data):
     decoder = FrameDecoder()
     decoder.receive_data(data)
     with pytest.raises(RemoteProtocolError):
         decoder.next_frame()
 
 
-def test_the_limit_is_the_callers():
+def test_frame_size_limit_is_configurable():
     data = frame(b"{}", b"x" * 95)
     FrameDecoder(101).receive_data(data)
     decoder = FrameDecoder(101)
@@ -106,7 +106,7 @@ def test_the_limit_is_the_callers():
         decoder.next_frame()
 
 
-def test_we_do_not_write_too_long_frames():
+def test_encoder_rejects_oversized_frames():
     with pytest.raises(LocalProtocolError):
         encode_frame(b"{}", bytes(16 * 1024 * 1024))
 

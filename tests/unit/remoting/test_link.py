@@ -1,4 +1,4 @@
-"""How a link gathers what it sends."""
+"""Write coalescing, backpressure and fairness of a remoting connection."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.remoting_peers import ScriptedHandler, echo, run
 
 
 class RecordingTransport(asyncio.Transport):
-    """Remembers each write; takes nothing while `stuck`."""
+    """A transport that records each write."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -59,7 +59,7 @@ async def turns(count: int = 3) -> None:
 
 
 @pytest.mark.parametrize(("count", "size"), [(1, 0), (50, 10), (50, 10_000)])
-def test_answers_of_one_turn_leave_in_one_write(count, size):
+def test_responses_of_one_loop_iteration_share_one_write(count, size):
     async def main():
         connection, transport = connected(ScriptedHandler(echo), write_high_water_bytes=10_000_000)
         connection.data_received(requests(count, size))
@@ -75,7 +75,7 @@ def test_answers_of_one_turn_leave_in_one_write(count, size):
     run(main)
 
 
-def test_what_is_gathered_is_limited():
+def test_write_batch_size_is_limited():
     async def main():
         connection, transport = connected(ScriptedHandler(echo), write_high_water_bytes=10_000)
         connection.data_received(requests(50, 1000))
@@ -86,13 +86,13 @@ def test_what_is_gathered_is_limited():
     run(main)
 
 
-def test_a_full_peer_is_not_read_from_until_it_has_drained():
+def test_reading_pauses_until_the_write_buffer_drains():
     async def main():
         handler = ScriptedHandler(echo)
         connection, transport = connected(handler)
         connection.pause_writing()
         assert not transport.reading
-        connection.data_received(requests(3))  # what had come before the pause took effect
+        connection.data_received(requests(3))  # received before the pause took effect
         assert handler.requests == []
         connection.resume_writing()
         assert transport.reading
@@ -102,8 +102,8 @@ def test_a_full_peer_is_not_read_from_until_it_has_drained():
     run(main)
 
 
-def test_a_crowd_of_requests_leaves_room_for_others_in_each_turn():
-    """One read can bring a thousand; replicas must hear of each other meanwhile."""
+def test_requests_per_loop_iteration_are_limited():
+    """One read can contain a thousand requests, which must not delay Raft heartbeats."""
 
     async def main():
         handler = ScriptedHandler(echo)
@@ -113,7 +113,7 @@ def test_a_crowd_of_requests_leaves_room_for_others_in_each_turn():
         while len(handler.requests) < 1000:
             served.append(len(handler.requests))
             assert not transport.reading
-            connection.pause_writing()  # what else stops and starts reading changes nothing
+            connection.pause_writing()  # backpressure must not lift the limit
             connection.resume_writing()
             await turns(1)
         assert len(served) > 5
@@ -125,7 +125,7 @@ def test_a_crowd_of_requests_leaves_room_for_others_in_each_turn():
     run(main)
 
 
-def test_answers_that_have_come_count_though_the_connection_is_lost_before_their_turn():
+def test_buffered_responses_are_delivered_after_connection_loss():
     async def main():
         client = RemotingClient()
         asking, transport = ClientConnection(client, "", client._limits), RecordingTransport()
@@ -144,7 +144,7 @@ def test_answers_that_have_come_count_though_the_connection_is_lost_before_their
     run(main)
 
 
-def test_broken_invariants_are_not_turned_into_answers():
+def test_invariant_errors_propagate_instead_of_becoming_responses():
     def broken(connection: Connection, command: Command) -> None:
         raise InvariantError("must end the process")
 

@@ -1,3 +1,5 @@
+"""Loading configuration from TOML files, environment variables and overrides."""
+
 from __future__ import annotations
 
 from dataclasses import dataclass, field
@@ -180,7 +182,7 @@ def test_bad_values_name_the_field(values: dict[str, object], field_name: str, t
         ("DLEDGER_X__PORT__X", "1", "valid TOML value|whole number|must be"),
     ],
 )
-def test_bad_environment(name: str, value: str, text: str) -> None:
+def test_invalid_environment_variables_are_rejected(name: str, value: str, text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         load_config(
             ServerConfig, env_prefix="DLEDGER_X", environ={"DLEDGER_X__NAME": "a", name: value}
@@ -209,7 +211,7 @@ def test_quantities_with_units(name: str, text: str, number: float | None) -> No
     assert parse_quantity(name, text) == number
 
 
-def test_a_quantity_with_a_unit_is_a_number_of_its_field() -> None:
+def test_quantity_is_converted_to_the_unit_of_its_field() -> None:
     config = build_config(ServerConfig, {"name": "a", "store": {"segment_bytes": "64 KiB"}})
     assert config.store.segment_bytes == 65_536
     for text in ("64 K", "much", "0.5 B"):
@@ -217,12 +219,12 @@ def test_a_quantity_with_a_unit_is_a_number_of_its_field() -> None:
             build_config(ServerConfig, {"name": "a", "store": {"segment_bytes": text}})
 
 
-def test_a_key_in_the_wrong_place_is_told_its_own() -> None:
+def test_misplaced_key_error_names_the_correct_section() -> None:
     with pytest.raises(ConfigError, match=r"belongs to store\.segment_bytes"):
         build_config(ServerConfig, {"name": "a", "segment_bytes": 64})
 
 
-def test_value_and_table_at_once_is_refused() -> None:
+def test_key_set_as_both_value_and_table_is_rejected() -> None:
     with pytest.raises(ConfigError, match="at once"):
         load_config(
             ServerConfig,
@@ -231,7 +233,7 @@ def test_value_and_table_at_once_is_refused() -> None:
         )
 
 
-def test_an_inline_table_in_a_variable_changes_only_what_it_names(tmp_path: Path) -> None:
+def test_inline_table_in_a_variable_overrides_only_its_own_keys(tmp_path: Path) -> None:
     path = write(tmp_path, 'name = "a"\n[store]\nsegment_bytes = 64\nratio = 0.1\n')
 
     def loaded(text: str) -> StoreConfig:
@@ -254,11 +256,11 @@ def test_a_byte_order_mark_and_home_directories(
     path = tmp_path / "server.toml"
     path.write_bytes(b'\xef\xbb\xbfname = "a"\ndata_directory = "~/data"\n')
     assert load_config(ServerConfig, path).data_directory == Path("/home/me/data")
-    (tmp_path / "~").mkdir()  # made by a version that took the path as it is
+    (tmp_path / "~").mkdir()  # created by a version that did not expand `~`
     assert load_config(ServerConfig, path).data_directory == Path("~/data")
 
 
-def test_empty_text_of_an_optional_is_none() -> None:
+def test_empty_string_sets_an_optional_field_to_none() -> None:
     config = load_config(ServerConfig, overrides={"name": "a", "limit": ""})
     assert config.limit is None
 

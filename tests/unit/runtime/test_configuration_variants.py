@@ -1,4 +1,4 @@
-"""Plans and `broker.toml` as people write them: like the clean file, or refused by name."""
+"""Common variants of cluster plans and `broker.toml`: normalized or clearly rejected."""
 
 from __future__ import annotations
 
@@ -64,7 +64,9 @@ def broker_with(directory: Path, **changes: object) -> BrokerConfig:
         lambda raw: raw["groups"][0].update(store={"retention_hours": "72 hours"}),
     ],
 )
-def test_a_plan_that_means_the_same(tmp_path: Path, change: Callable[[Raw], object]) -> None:
+def test_equivalent_plans_give_the_same_config(
+    tmp_path: Path, change: Callable[[Raw], object]
+) -> None:
     clean = plan_with(tmp_path, lambda _raw: None)
     found = plan_with(tmp_path, change)
     assert [found.config(each) for each in found.replicas()] == [
@@ -100,7 +102,9 @@ PLANS: list[tuple[Callable[[Raw], object], str]] = [
 
 
 @pytest.mark.parametrize(("change", "text"), PLANS)
-def test_a_plan_that_is_refused(tmp_path: Path, change: Callable[[Raw], object], text: str) -> None:
+def test_invalid_plan_is_rejected(
+    tmp_path: Path, change: Callable[[Raw], object], text: str
+) -> None:
     with pytest.raises(ConfigError, match=text):
         plan_with(tmp_path, change)
 
@@ -117,19 +121,19 @@ BROKERS: list[tuple[Raw, str]] = [
 
 
 @pytest.mark.parametrize(("changes", "text"), BROKERS)
-def test_a_broker_file_that_is_refused(tmp_path: Path, changes: Raw, text: str) -> None:
+def test_invalid_broker_file_is_rejected(tmp_path: Path, changes: Raw, text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         broker_with(tmp_path, **changes)
 
 
-def test_a_size_with_its_unit(tmp_path: Path) -> None:
+def test_size_may_have_a_unit(tmp_path: Path) -> None:
     assert broker_with(tmp_path, store={"retention_bytes": "1 GB"}).store.retention_bytes == 10**9
 
 
-def test_what_works_but_hardly_as_it_was_meant_is_said(
+def test_suspicious_settings_are_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Files of earlier versions go on as they were."""
+    """Files from earlier versions must still load."""
     two = plan_with(tmp_path, lambda raw: raw["groups"][0]["replicas"].pop())
     assert "broker-a has 2 replicas" in two.advice()[0]
     settled = {"limits": {"forwards_max": 5000}, "timing": {"drain_s": 2.0}}  # the default
@@ -147,7 +151,7 @@ def test_what_works_but_hardly_as_it_was_meant_is_said(
     assert "must be a whole path" in capsys.readouterr().err
 
 
-def test_a_variable_with_an_underscore_too_few(
+def test_variable_missing_an_underscore_is_rejected_with_a_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan = plan_with(tmp_path, lambda _raw: None)
@@ -159,7 +163,7 @@ def test_a_variable_with_an_underscore_too_few(
         broker_with(tmp_path)
 
 
-def test_a_servers_certificate_is_no_authority(tmp_path: Path) -> None:
+def test_server_certificate_is_rejected_as_a_ca(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     own = certificates.file()
     with pytest.raises(ConfigError, match="is a server's certificate"):

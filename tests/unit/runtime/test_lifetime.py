@@ -1,4 +1,4 @@
-"""Tasks that others start."""
+"""Shielding of background tasks from the cancellation of their waiters."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ import pytest
 from dledger.runtime.lifecycle import shielded, start_task
 
 
-def test_shielded_task_outlives_who_waits_and_fails_in_silence():
+def test_shielded_task_outlives_its_waiter_and_logs_no_error():
     async def main():
         told = []
         asyncio.get_running_loop().set_exception_handler(

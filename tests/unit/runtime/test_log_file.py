@@ -1,4 +1,4 @@
-"""A server's log stays small while it runs."""
+"""Rotation and configuration of a server's log file."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ os.write(1, b"and more\\n")
 
 
 def run(folder: Path, *arguments: str, **environ: str) -> str:
-    """Runs the server with its output in a log; returns what the log holds then."""
+    """Run the server with its output redirected to a log and return the log's text."""
     with (folder / "broker.log").open("ab") as log:
         subprocess.run(
             [sys.executable, "-c", SERVER, *arguments],
@@ -45,7 +45,7 @@ def run(folder: Path, *arguments: str, **environ: str) -> str:
     return (folder / "broker.log").read_text() if (folder / "broker.log").exists() else ""
 
 
-def test_a_full_log_becomes_the_old_one_and_nothing_is_lost_between(tmp_path: Path) -> None:
+def test_full_log_is_rotated_without_losing_lines(tmp_path: Path) -> None:
     new = run(tmp_path)
     old = (tmp_path / "broker.log.1").read_text()
     assert len(old) < 1100 and len(new) < 1100
@@ -56,12 +56,12 @@ def test_a_full_log_becomes_the_old_one_and_nothing_is_lost_between(tmp_path: Pa
     assert len(list(tmp_path.iterdir())) == 2
 
 
-def test_a_log_that_somebody_has_moved_is_left_to_them(tmp_path: Path) -> None:
+def test_externally_moved_log_is_not_rotated(tmp_path: Path) -> None:
     assert run(tmp_path, "moved") == ""
     assert (tmp_path / "mine").read_text().endswith("and more\n")
 
 
-def test_logs_for_programs_and_as_many_old_ones_as_wanted(tmp_path: Path) -> None:
+def test_json_format_and_backup_count_are_configurable(tmp_path: Path) -> None:
     new = run(tmp_path, DLEDGER_LOG_FORMAT="json", DLEDGER_LOG_OLD="3")
     names = [f"broker.log.{number}" for number in (3, 2, 1)]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["broker.log", *sorted(names)]
@@ -75,7 +75,7 @@ def test_logs_for_programs_and_as_many_old_ones_as_wanted(tmp_path: Path) -> Non
     ("name", "value"),
     [("DLEDGER_LOG_FORMAT", "xml"), ("DLEDGER_LOG_BYTES", "16"), ("DLEDGER_LOG_OLD", "-1")],
 )
-def test_what_the_environment_wants_of_logs_makes_sense_or_is_refused(
+def test_invalid_log_environment_variables_are_rejected(
     name: str, value: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(name, value)

@@ -1,4 +1,4 @@
-"""What a log says of things that happen all the time."""
+"""Rate limiting of repeated log lines."""
 
 import logging
 
@@ -6,13 +6,13 @@ from dledger.runtime.logs import RepeatedLines
 
 
 def written(filter_, created_s, template, *values, level=logging.WARNING):
-    """The text of a line if it is written."""
+    """Return the formatted line, or None if the filter suppresses it."""
     record = logging.LogRecord("name", level, "file", 1, template, values, None)
     record.created = created_s
     return record.getMessage() if filter_.filter(record) else None
 
 
-def test_lines_of_one_kind_are_limited_and_the_others_are_not():
+def test_lines_are_limited_per_template_and_level():
     limit = RepeatedLines(lines_max=2, window_s=60)
     lines = [written(limit, 100 + number, "refused peer=%d", number) for number in range(5)]
     assert lines == ["refused peer=0", "refused peer=1", None, None, None]

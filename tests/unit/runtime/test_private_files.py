@@ -1,4 +1,4 @@
-"""Who can read the files that the product writes: their owner, whatever the umask."""
+"""File permissions: new files are private to their owner, regardless of the umask."""
 
 import ast
 import os
@@ -26,11 +26,11 @@ from dledger.runtime.private_files import (
 )
 
 ROOT = Path(dledger.__file__).parent.parent
-# What makes files or folders by the umask, and may be called in `private_files` alone.
+# Calls that create files or directories subject to the umask. Only `private_files` may use them.
 MAKING = {"mkdir", "makedirs", "write_text", "write_bytes", "touch", "copyfile", "copytree"}
 READING = {"r", "rb", "rb+", "r+b"}
-# Folders for the system, whose mode is said; descriptors that are open already; a copy that is
-# narrowed behind it.
+# Exceptions: system directories with an explicit mode, descriptors that are already open, and a
+# copy whose permissions are restricted afterwards.
 KNOWN = {
     ("cli/commands/service.py", "mkdir"),
     ("cli/output.py", "open"),
@@ -54,7 +54,7 @@ def umask(mask: int) -> Iterator[None]:
 
 @pytest.mark.parametrize("mask", [0o000, 0o022, 0o077])
 class TestNewFiles:
-    def test_only_their_owner_reads_them(self, tmp_path: Path, mask: int) -> None:
+    def test_only_the_owner_can_read_them(self, tmp_path: Path, mask: int) -> None:
         home = tmp_path / "a" / "b"
         with umask(mask):
             make_folder(home)
@@ -70,9 +70,7 @@ class TestNewFiles:
             "log": (0o600, b"3"),
         }
 
-    def test_a_public_one_is_whole_and_never_writable_by_others(
-        self, tmp_path: Path, mask: int
-    ) -> None:
+    def test_public_file_is_never_writable_by_others(self, tmp_path: Path, mask: int) -> None:
         with umask(mask):
             write_whole(tmp_path / "ca.pem", b"", PUBLIC)
             write_file(tmp_path / "plan", b"", PUBLIC)
@@ -80,15 +78,15 @@ class TestNewFiles:
         assert mode(tmp_path / "plan") == 0o644 & ~mask
 
 
-class TestWhatIsThere:
-    def test_a_folder_opened_to_a_group_stays_so(self, tmp_path: Path) -> None:
+class TestExistingFiles:
+    def test_existing_directory_keeps_its_group_permissions(self, tmp_path: Path) -> None:
         tmp_path.chmod(0o750)
         make_folder(tmp_path)
         make_folder(tmp_path / "new")
         assert (mode(tmp_path), mode(tmp_path / "new")) == (0o750, 0o700)
 
     @pytest.mark.parametrize(("before", "after"), [(0o755, 0o750), (0o770, 0o770), (0o700, 0o700)])
-    def test_a_folder_of_ours_is_closed_to_all_but_its_group(
+    def test_closing_a_directory_to_others_keeps_group_permissions(
         self, tmp_path: Path, before: int, after: int
     ) -> None:
         tmp_path.chmod(before)
@@ -96,7 +94,7 @@ class TestWhatIsThere:
         assert mode(tmp_path) == after
 
     @pytest.mark.parametrize(("before", "after"), [(0o644, 0o600), (0o666, 0o600), (0o640, 0o640)])
-    def test_a_log_open_to_everybody_is_taken_from_them_and_one_of_a_group_left(
+    def test_world_readable_log_is_restricted_but_group_readable_is_kept(
         self, tmp_path: Path, before: int, after: int
     ) -> None:
         (tmp_path / "log").write_bytes(b"a")
@@ -105,7 +103,7 @@ class TestWhatIsThere:
             file.write(b"b")
         assert ((tmp_path / "log").read_bytes(), mode(tmp_path / "log")) == (b"ab", after)
 
-    def test_data_is_narrowed_with_all_that_is_in_it_but_no_links(self, tmp_path: Path) -> None:
+    def test_restriction_is_recursive_but_does_not_follow_symlinks(self, tmp_path: Path) -> None:
         data, elsewhere = tmp_path / "data", tmp_path / "elsewhere"
         (data / "log").mkdir(parents=True)
         for path in (data / "log" / "0", elsewhere):
@@ -119,7 +117,7 @@ class TestWhatIsThere:
         assert [mode(path) for path in (data, data / "log")] == [0o700, 0o700]
         assert (mode(data / "log" / "0"), mode(elsewhere)) == (0o600, 0o666)
 
-    def test_what_cannot_be_written_leaves_the_old_one_and_nothing_else(
+    def test_failed_write_keeps_the_old_file_and_no_temporary_file(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         (tmp_path / "file").write_bytes(b"old")
@@ -134,8 +132,8 @@ class TestWhatIsThere:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root makes files for others")
-class TestWhatRootMakes:
-    def test_it_belongs_to_the_owner_of_the_folder(self, tmp_path: Path) -> None:
+class TestFilesCreatedByRoot:
+    def test_files_get_the_owner_of_the_parent_directory(self, tmp_path: Path) -> None:
         os.chown(tmp_path, 12_345, 12_346)
         make_folder(tmp_path / "log")
         write_file(tmp_path / "log" / "0", b"")
@@ -143,17 +141,17 @@ class TestWhatRootMakes:
         for path in (tmp_path / "log", tmp_path / "log" / "0"):
             assert (path.stat().st_uid, path.stat().st_gid) == (12_345, 12_346)
 
-    def test_in_a_folder_of_roots_it_stays(self, tmp_path: Path) -> None:
+    def test_owner_is_unchanged_in_a_directory_owned_by_root(self, tmp_path: Path) -> None:
         write_file(tmp_path / "join", b"")
         os.chown(tmp_path / "join", 12_345, 12_346)
         hand_over(tmp_path / "join")
         assert (tmp_path / "join").stat().st_uid == 12_345
 
-    def test_a_replica_finds_what_it_is_to_join(self, tmp_path: Path) -> None:
+    def test_join_file_belongs_to_the_replicas_user(self, tmp_path: Path) -> None:
         os.chown(tmp_path, 12_345, 12_346)
         nobody = GroupConfiguration(index=0, term=0, next_incarnation=8, members=())
         joining = Joining("a-0", 7, nobody)
-        for directory in (tmp_path / "a-0", tmp_path):  # made for it, or there already
+        for directory in (tmp_path / "a-0", tmp_path):  # a new and an existing directory
             write_joining(directory, joining)
             assert (directory / "join").stat().st_uid == 12_345
         assert (tmp_path / "a-0").stat().st_uid == 12_345
@@ -177,7 +175,7 @@ def calls_that_make_files(path: Path) -> Iterator[tuple[str, int]]:
             yield name, node.lineno
 
 
-def test_the_product_makes_its_files_in_one_place() -> None:
+def test_files_are_created_only_through_the_private_file_helpers() -> None:
     """Files are created through `dledger.runtime.private_files` or `store.durable_io`."""
     found = [
         f"{path.relative_to(ROOT)}:{line} {name}"
@@ -201,7 +199,7 @@ def test_the_product_makes_its_files_in_one_place() -> None:
         (0, 0, 0o640, False),
     ],
 )
-def test_secrets_that_others_can_read(monkeypatch, owner, reader, mode, is_fine):
+def test_secret_readable_by_others_is_detected(monkeypatch, owner, reader, mode, is_fine):
     status = os.stat_result([mode | stat.S_IFREG, 1, 1, 1, owner, 10001, 1, 0, 0, 0])
     monkeypatch.setattr(os, "geteuid", lambda: reader)
     assert is_secret(SimpleNamespace(stat=lambda: status)) is is_fine

@@ -1,4 +1,4 @@
-"""What servers tell systemd, and what they write for its journal."""
+"""systemd notifications and log formatting for the journal."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dledger.runtime.systemd import JournalFormatter, ServiceManager
 from tests.support.waiting import DEADLINE_S
 
 
-async def test_signs_of_life_come_as_often_as_they_are_wanted(tmp_path: Path) -> None:
+async def test_ready_watchdog_and_stopping_notifications_are_sent(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(DEADLINE_S)
@@ -33,7 +33,7 @@ async def test_signs_of_life_come_as_often_as_they_are_wanted(tmp_path: Path) ->
             assert said.startswith(b"WATCHDOG=1")
 
 
-def test_nobody_listens_and_nothing_happens(tmp_path: Path) -> None:
+def test_notifications_are_ignored_without_a_socket(tmp_path: Path) -> None:
     ServiceManager({}).ready()
     ServiceManager({"NOTIFY_SOCKET": str(tmp_path / "absent")}).ready()
     asyncio.run(ServiceManager({}).report(lambda: "never asked"))
@@ -53,7 +53,7 @@ def test_lines_for_the_journal_have_a_priority_and_no_time() -> None:
     assert all(line.startswith("<3>") for line in lines)
 
 
-def test_only_standard_error_that_leads_to_the_journal_is_meant(
+def test_journal_format_is_used_only_if_stderr_is_the_journal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     from dledger.runtime.systemd import log_to_journal

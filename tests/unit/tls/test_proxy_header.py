@@ -1,4 +1,4 @@
-"""What balancers write before a connection, byte by byte."""
+"""Parsing of PROXY protocol headers and of the list of trusted load balancers."""
 
 import struct
 
@@ -33,7 +33,7 @@ def binary(command, family, content=b""):
         (binary(0x21, 0x00, b"anything"), None),
     ],
 )
-def test_a_header_is_read_once_it_is_whole(data, client):
+def test_header_is_parsed_once_complete(data, client):
     for cut in range(len(data)):
         assert read_header(data[:cut]) is None
     assert read_header(data) == read_header(data + b"\x16\x03") == Header(len(data), client)
@@ -57,7 +57,7 @@ def test_a_header_is_read_once_it_is_whole(data, client):
         binary(0x21, 0x11, IPV4 + bytes(HEADER_BYTES_MAX)),
     ],
 )
-def test_what_is_none_is_refused(data):
+def test_invalid_header_is_rejected(data):
     with pytest.raises(ProtocolError, match="PROXY header"):
         read_header(data)
 

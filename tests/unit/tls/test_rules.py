@@ -1,4 +1,4 @@
-"""TLS without a socket: settings, names, bounds for strangers, files that change."""
+"""TLS without sockets: settings, host names, connection limits, reloading and expiry."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from tests.support.certificates import EXPIRED_DAYS, Certificates
         ({"raft": "enforcing"}, "raft"),
     ],
 )
-def test_settings_that_contradict_each_other_are_refused(settings, field):
+def test_contradictory_settings_are_rejected(settings, field):
     with pytest.raises(ConfigError) as caught:
         TlsSection(**settings)
     assert caught.value.field == field
 
 
-def test_replicas_speak_tls_as_soon_as_they_can_know_each_other():
+def test_raft_uses_tls_once_certificate_and_ca_are_set():
     files = {"certificate": Path("c"), "ca": Path("a")}
     assert TlsSection().raft_mode == "disabled"
     assert TlsSection(mode="enforcing", certificate=Path("c")).raft_mode == "disabled"
@@ -60,11 +60,11 @@ def test_replicas_speak_tls_as_soon_as_they_can_know_each_other():
         (TlsConfig(ca="own"), {"DLEDGER_TLS_CA": "ca.pem"}, TlsConfig(ca="own")),
     ],
 )
-def test_clients_take_what_is_given_and_then_the_environment(given, environ, expected):
+def test_client_argument_takes_precedence_over_the_environment(given, environ, expected):
     assert client_tls(given, environ) == expected
 
 
-def test_a_word_that_means_nothing_is_refused():
+def test_invalid_tls_environment_value_is_rejected():
     with pytest.raises(ConfigError, match="must be 1, 0, permissive or unverified"):
         client_tls(None, {"DLEDGER_TLS": "maybe"})
 
@@ -84,34 +84,34 @@ def test_a_word_that_means_nothing_is_refused():
         ([], "mq", False),
     ],
 )
-def test_a_certificate_is_for_the_hosts_it_names(names, host, holds):
+def test_certificate_matches_only_its_subject_alt_names(names, host, holds):
     assert is_for({"subjectAltName": names}, host) is holds
 
 
-def test_nobody_is_known_without_a_certificate():
+def test_missing_certificate_matches_no_host():
     assert not is_for(None, "mq")
     assert not is_for({}, "mq")
 
 
-def test_one_ipv6_host_counts_once():
+def test_addresses_of_one_ipv6_host_count_as_one_source():
     assert source_of("2001:db8::1") == source_of("2001:db8::ffff:1") != source_of("2001:db9::1")
     assert source_of("::ffff:10.0.0.1") == source_of("10.0.0.1") == "10.0.0.1"
 
 
-def test_strangers_make_room_for_others():
+def test_pending_connections_are_evicted_at_the_limits():
     strangers: Strangers[int] = Strangers(
         StrangerLimits(connections_max=4, connections_per_address_max=3)
     )
     assert [strangers.came(number, "a") for number in range(3)] == [None] * 3
-    assert strangers.came(3, "a") == 0  # its own oldest
+    assert strangers.came(3, "a") == 0  # the same address's oldest
     assert strangers.came(4, "b") is None
-    assert strangers.came(5, "b") == 1  # the oldest of who has most
-    strangers.left(1, "a")  # twice is no harm
+    assert strangers.came(5, "b") == 1  # the oldest of the busiest address
+    strangers.left(1, "a")  # a second removal is harmless
     strangers.left(2, "a")
     assert len(strangers) == 3
 
 
-def test_strangers_keep_their_bounds_whatever_happens():
+def test_pending_connection_limits_hold_under_random_churn():
     rng = random.Random(17)
     limits = StrangerLimits(connections_max=20, connections_per_address_max=6)
     strangers: Strangers[int] = Strangers(limits)
@@ -130,7 +130,7 @@ def test_strangers_keep_their_bounds_whatever_happens():
         assert max(map(list(here.values()).count, set(here.values())), default=0) <= 6
 
 
-def test_handshakes_wait_their_turn_and_one_host_does_not_hold_up_another():
+def test_handshakes_are_rate_limited_per_address():
     strangers: Strangers[int] = Strangers(StrangerLimits(handshakes_per_address_s=10))
     waits = [strangers.handshake_wait_s("a", 100.0) for _ in range(30)]
     assert waits[:10] == [0.0] * 10
@@ -141,12 +141,10 @@ def test_handshakes_wait_their_turn_and_one_host_does_not_hold_up_another():
 
 def rewrite(path: Path, content: bytes, at_s: int) -> None:
     path.write_bytes(content)
-    os.utime(path, (at_s, at_s))  # a clock that ticks between two writes
+    os.utime(path, (at_s, at_s))  # make sure that the mtime changes
 
 
-def test_certificates_are_renewed_when_files_change_and_stay_while_they_are_half_written(
-    tmp_path, caplog
-):
+def test_changed_certificate_is_reloaded_unless_partially_written(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     certificates = Certificates(tmp_path)
     path = certificates.file()
@@ -170,7 +168,7 @@ def test_certificates_are_renewed_when_files_change_and_stay_while_they_are_half
     assert len([r for r in caplog.records if r.levelno >= logging.WARNING]) == 1
 
 
-def test_files_that_cannot_be_used_are_named_with_the_reason(tmp_path):
+def test_unusable_file_error_has_the_path_and_reason(tmp_path):
     certificates = Certificates(tmp_path)
     good, other = certificates.issue("a"), certificates.issue("b")
     certificate, key = tmp_path / "c.pem", tmp_path / "k.pem"
@@ -191,7 +189,7 @@ def test_files_that_cannot_be_used_are_named_with_the_reason(tmp_path):
             make()
 
 
-def test_a_key_with_a_password_is_refused_and_nobody_is_asked(tmp_path):
+def test_encrypted_key_is_rejected_without_a_prompt(tmp_path):
     from cryptography.hazmat.primitives import serialization
 
     issued = Certificates(tmp_path).issue("a")
@@ -219,7 +217,7 @@ def test_a_key_with_a_password_is_refused_and_nobody_is_asked(tmp_path):
         ("0.0.0.0", {"certificate": Path("c")}, True, None),
     ],
 )
-def test_an_open_server_says_so_once(host, settings, asks, text, caplog):
+def test_unprotected_server_logs_one_warning(host, settings, asks, text, caplog):
     warn_if_open(host, TlsSection(**settings), asks_for_users=asks)
     if text is None:
         assert caplog.messages == []
@@ -228,7 +226,7 @@ def test_an_open_server_says_so_once(host, settings, asks, text, caplog):
         assert re.search(text, line)
 
 
-def test_metrics_that_name_the_teams_topics_are_part_of_the_warning(caplog):
+def test_warning_covers_metrics_that_expose_topic_names(caplog):
     with_certificate = TlsSection(certificate=Path("c"))
     for host in ("0.0.0.0", "127.0.0.1"):
         warn_if_open(
@@ -238,7 +236,7 @@ def test_metrics_that_name_the_teams_topics_are_part_of_the_warning(caplog):
     assert "without a token for metrics: everybody who reaches it learns the names of" in line
 
 
-def test_a_certificate_that_ends_soon_is_named_in_time(tmp_path, caplog):
+def test_expiring_certificate_logs_a_warning(tmp_path, caplog):
     certificates = Certificates(tmp_path)
     now = time.time()
     lasts = certificates.file("lasts", days=60)
@@ -249,7 +247,7 @@ def test_a_certificate_that_ends_soon_is_named_in_time(tmp_path, caplog):
     assert not caplog.records
     watch = ExpiryWatch(certificates.section(certificates.file("soon", days=13)))
     watch.look()
-    watch.look()  # said already
+    watch.look()  # no second warning
     [warning] = [record.getMessage() for record in caplog.records]
     assert "soon.pem ends in 13 days" in warning
     assert "dledger cert create --dir" in warning
