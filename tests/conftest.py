@@ -1,4 +1,4 @@
-"""Tests may be coroutines: each runs in an event loop of its own."""
+"""Shared fixtures, and a hook that runs each coroutine test in its own event loop."""
 
 import asyncio
 import importlib
@@ -14,8 +14,8 @@ from tests.support.same_examples import use_same_examples
 from tests.support.steady_loop import steady_loops
 
 use_same_examples()
-# Whatever a shell starts in the background ignores Ctrl-C, and so does what that starts: tests that
-# interrupt a program would wait for it for ever.
+# Background jobs of a shell ignore SIGINT, and their children inherit that. Restore the handler, or
+# tests that interrupt a subprocess would hang.
 if (
     signal.getsignal(signal.SIGINT) is signal.SIG_IGN
     and threading.current_thread() is threading.main_thread()
@@ -25,7 +25,7 @@ if (
 
 @pytest.fixture(autouse=True)
 def logging_as_before():
-    """A server's `main` sets logging up for its process, with a stream that ends with the test."""
+    """Undo the logging setup of a server's `main`, whose stream closes with the test."""
     root = logging.getLogger()
     level, handlers = root.level, root.handlers[:]
     yield
@@ -38,18 +38,18 @@ def logging_as_before():
 
 @pytest.fixture(autouse=True, scope="module")
 def no_celery_clients_left():
-    """Celery's `close` leaves connections open; their clients would dial later tests' ports."""
+    """Close the clients that Celery leaves open, so they do not connect to later tests' ports."""
     yield
     if "dledger.celery.cluster_client" in sys.modules:
         importlib.import_module("kombu.pools").reset()
         sys.modules[
             "dledger.celery.cluster_client"
-        ].LINKS.close()  # such as those that wait for results
+        ].LINKS.close()  # includes clients that wait for results
 
 
 @pytest.fixture
 def steady_time():
-    """Has loops take no notice when the machine stands still; see `steady_loop`."""
+    """Make event loops ignore machine stalls; see `steady_loop`."""
     with steady_loops():
         yield
 

@@ -1,7 +1,7 @@
-"""What the wheel installs, next to an application's own packages, and what an import loads.
+"""Tests for the wheel's contents, package name conflicts and import side effects.
 
-The servers' packages have generic names (`store`, `broker`, ...). A user's application that wants
-just a producer must never load one of them: it may well have a `store` of its own.
+The server packages have generic names (`store`, `broker`, ...). An application that uses only the
+client must never load them, because it may have its own package of the same name.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def succeed(arguments: list[str], cwd: Path, **more: str) -> str:
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A repository of its own, so that nothing left over in the checkout can get in."""
+    """Copy the sources to a new repository, to exclude stray files in the checkout."""
     copy = tmp_path_factory.mktemp("source")
     for package in ["dledger", *PROGRAMS]:
         shutil.copytree(
@@ -53,7 +53,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     succeed(["git", "init", "--quiet"], copy)
     succeed(["git", "add", "."], copy)
     succeed(["git", *somebody, "commit", "--quiet", "--message", "all of it"], copy)
-    for place in ("broker", "dledger/programs/broker"):  # an earlier build
+    for place in ("broker", "dledger/programs/broker"):  # leftovers of an earlier build
         (copy / "build" / "lib" / place).mkdir(parents=True)
         (copy / "build" / "lib" / place / "gone.py").write_text("")
     return copy
@@ -78,7 +78,7 @@ def test_wheel_installs_one_package(wheel_names: list[str]) -> None:
     assert {name for name in top if not name.endswith(".dist-info")} == {"dledger", "dledger.pth"}
 
 
-def test_wheel_has_nothing_of_earlier_builds(wheel_names: list[str]) -> None:
+def test_wheel_excludes_files_from_earlier_builds(wheel_names: list[str]) -> None:
     assert [name for name in wheel_names if name.endswith("gone.py")] == []
 
 
@@ -94,7 +94,7 @@ def test_wheel_has_every_module_and_the_type_markers(wheel_names: list[str]) -> 
 
 
 def make_environment(home: Path, *packages: str) -> Path:
-    """Makes an environment with these packages and what they depend on; returns its programs."""
+    """Create a virtual environment with these packages and return its `bin` directory."""
     succeed([sys.executable, "-m", "venv", "--without-pip", str(home)], home.parent)
     [site] = home.glob("lib/python*/site-packages")
     (site / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
@@ -156,7 +156,7 @@ def test_an_application_may_have_packages_with_our_names(
         dledger("down", "--data=data")
 
 
-def test_programs_of_released_versions_find_the_packages(installed: Path, tmp_path: Path) -> None:
+def test_import_paths_of_released_versions_still_work(installed: Path, tmp_path: Path) -> None:
     python = str(installed / "python")
     program = "from cli.cluster import LocalCluster\nfrom cli.layout import ClusterSpec\n"
     succeed([python, "-c", program + "import broker.config, store, nameserver"], tmp_path)
@@ -183,7 +183,7 @@ def test_importing_the_package_is_cheap(tmp_path: Path) -> None:
 
 
 def test_servers_start_without_the_command_line_libraries(tmp_path: Path) -> None:
-    """Start-up time and memory of a replica: typer and rich stay out of the server processes."""
+    """Keep typer and rich out of server processes, to save startup time and memory."""
     program = (
         "import sys, broker.__main__, nameserver.__main__\n"
         "bad = {name.partition('.')[0] for name in sys.modules} & {'typer', 'rich', 'click'}\n"

@@ -1,4 +1,4 @@
-"""What keeps people with a keyboard, a phone, a screen reader or weak eyes from using a page."""
+"""Accessibility checks for console pages: keyboard, screen reader, contrast and small screens."""
 
 from pathlib import Path
 
@@ -6,14 +6,14 @@ AXE = Path(__file__).parents[2] / "build" / "axe-core" / "node_modules" / "axe-c
 RULES = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"]
 LOOKS = (
     ("light", 1120, 800, RULES),
-    # Only what may differ there.
+    # Run only the rules whose result can differ in this mode.
     ("dark", 360, 740, {"type": "rule", "values": ["color-contrast", "target-size"]}),
 )
 RUN = """rules => axe.run(document, {runOnly: rules, resultTypes: ["violations"]}).then(
     found => found.violations.flatMap(({id, nodes}) => nodes.map(
         node => `${id}: ${node.html.slice(0, 200)} (${node.failureSummary})`)))"""
 
-# Texts of which only a letter or two fit into a line.
+# Finds text that is squeezed to one or two letters per line.
 SQUEEZED = """() => {
     const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
     const found = [];
@@ -29,10 +29,10 @@ SQUEEZED = """() => {
 
 
 def complaints(page, paths):
-    """Returns what is wrong with pages: in light mode at a desk, and in dark mode on a phone.
+    """Return the problems of the pages in light desktop mode and in dark mobile mode.
 
-    Without axe-core, which `tests/setup.sh` gets, only whether one scrolls sideways or squeezes
-    its texts.
+    Without axe-core (installed by `tests/setup.sh`), check only for horizontal scrolling and
+    squeezed text.
     """
     found = []
     for path in paths:

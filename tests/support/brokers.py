@@ -1,4 +1,4 @@
-"""Brokers in this process, over real sockets and directories, for integration tests."""
+"""In-process brokers with real sockets and directories, for integration tests."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ from dledger.remoting.headers import (
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
-eventually = until  # for programs that were written against the helpers of released versions
+eventually = until  # alias for programs that use the helpers of released versions
 
 FAST_RAFT = {
     "heartbeat_ms": 20,
@@ -36,7 +36,7 @@ FAST_RAFT = {
 }
 
 
-# Replicas that share a loop, and one that leads for as long as a test means it to.
+# Longer timeouts, so that replicas sharing an event loop keep a stable leader.
 GROUP_RAFT = {
     "heartbeat_ms": 40,
     "election_timeout_min_ms": 200,
@@ -46,7 +46,7 @@ GROUP_RAFT = {
 
 
 class SeenBroker(Broker):
-    """Shows a test what it shows a client: a leader's state with all that was answered."""
+    """Broker that applies all acknowledged entries before a test reads its state."""
 
     @property
     def raft(self):
@@ -61,7 +61,7 @@ class SeenBroker(Broker):
 
 def config_for(directory, replica_id, replicas, *, timing=None, **changes):
     values = {
-        # A follower that gives up a busy leader cannot tell what has become of the request.
+        # If a forwarded request times out on a busy leader, its outcome is unknown.
         "timing": {"forward_timeout_s": 60.0, **(timing or {})},
         "replica_id": replica_id,
         "replicas": replicas,
@@ -87,7 +87,7 @@ def replica_entries(count):
 
 @contextlib.asynccontextmanager
 async def single_broker(directory, ready_topic="TBW102", *, clock=None, **changes):
-    """One replica that serves, and a client of it."""
+    """Yield a serving single-replica broker and a client connected to it."""
     (entry,) = replica_entries(1)
     broker = SeenBroker(config_for(directory, entry["id"], [entry], **changes), clock=clock)
     await broker.start()
@@ -106,7 +106,7 @@ async def single_broker(directory, ready_topic="TBW102", *, clock=None, **change
 
 @contextlib.asynccontextmanager
 async def broker_group(directory, count=3, *, clock=None, **changes):
-    """Several replicas of one group; yields a dict of running brokers by id."""
+    """Start the replicas of one broker group and yield them by id."""
     entries = replica_entries(count)
     brokers = {}
     for entry in entries:
@@ -121,7 +121,7 @@ async def broker_group(directory, count=3, *, clock=None, **changes):
 
 
 async def serving_leader(brokers):
-    """Waits for the one replica that serves."""
+    """Wait until exactly one replica is serving, and return it."""
 
     def leader():
         serving = [b for b in brokers.values() if b.raft.is_serving]
@@ -131,7 +131,7 @@ async def serving_leader(brokers):
 
 
 async def ready_leader(brokers):
-    """The one of a new group, when it has met all replicas and raised the group's level."""
+    """Wait until the leader of a new broker group has raised the feature level."""
 
     async def leader():
         found = await serving_leader(brokers)
@@ -141,7 +141,7 @@ async def ready_leader(brokers):
 
 
 async def have_lead(brokers, replica_id):
-    """Hands the leadership to a replica, again if a busy machine took too long for it."""
+    """Transfer leadership to a replica, retrying if the transfer times out."""
 
     async def leads():
         leader = await serving_leader(brokers)
@@ -155,7 +155,7 @@ async def have_lead(brokers, replica_id):
 
 
 class TestClient:
-    """Raw requests to one address."""
+    """Client that sends raw remoting requests to one address."""
 
     __test__ = False
 

@@ -1,4 +1,4 @@
-"""A web console in a thread, and a browser in which no error goes unnoticed."""
+"""Helpers that run the web console in a thread and open it in a headless browser."""
 
 import contextlib
 import os
@@ -15,7 +15,7 @@ CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.whic
 
 @contextlib.contextmanager
 def served(nameserver, **options):
-    """Serves the console of a cluster; yields its address."""
+    """Serve the console of a cluster and yield its URL."""
     cluster = Cluster(nameservers=[nameserver])
     server = ConsoleServer(cluster, place=("127.0.0.1", 0), hosts=["127.0.0.1"], **options)
     ready = threading.Event()
@@ -31,7 +31,7 @@ def served(nameserver, **options):
 
 @contextlib.contextmanager
 def browser():
-    """A headless Chromium of this machine; skips the test, with a reason, where there is none."""
+    """Yield a headless Chromium, or skip the test if none is installed."""
     if CHROMIUM is None:
         pytest.skip("no Chromium on this machine: apt-get install chromium, or set CHROMIUM")
     playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
@@ -45,13 +45,13 @@ def browser():
 
 @contextlib.contextmanager
 def looking(chromium, address, *, expected=(), **options):
-    """A page in a window of its own; whatever the browser complains of fails the test.
+    """Yield a page in a new browser context; fail the test on browser errors or warnings.
 
     Args:
-        chromium: From `browser`.
-        address: Of the console.
-        expected: Words of complaints that belong to the test.
-        options: Of the window, such as `viewport`.
+        chromium: The browser yielded by `browser`.
+        address: The console's base URL.
+        expected: Substrings of browser messages to ignore.
+        options: Browser context options, such as `viewport`.
     """
     complaints = []
     context = chromium.new_context(base_url=address, **options)

@@ -1,4 +1,4 @@
-"""Celery's workers in the process of a test."""
+"""Celery workers that run in the test process."""
 
 from functools import partial
 
@@ -10,4 +10,4 @@ start_worker = partial(start_worker, pool="solo", perform_ping_check=False, shut
 
 @signals.setup_logging.connect
 def _leave_logging(**_):
-    """Celery sets the root logger's level and handlers for good, unless somebody listens here."""
+    """Keep Celery from permanently changing the root logger's level and handlers."""

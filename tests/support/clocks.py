@@ -1,13 +1,13 @@
-"""Time that does not run out while the machine is busy with something else."""
+"""A clock that tests can freeze, so that nothing expires early on a busy machine."""
 
 from dledger.clock import ManualClock, SystemClock
 
 
 class HeldClock(SystemClock):
-    """The machine's clock until `hold`; from then on it moves only when told to.
+    """Clock that follows system time until `hold`, and then moves only on `advance`.
 
-    For brokers whose messages, locks or secrets last for a moment: what a test does before that
-    moment is over, it does in time, however long it takes.
+    Use it for brokers with short-lived messages, locks or secrets: they do not expire however
+    slowly the test runs.
     """
 
     def __init__(self):
@@ -19,13 +19,13 @@ class HeldClock(SystemClock):
         self._held = ManualClock(super().wall_ms(), super().monotonic())
 
     def advance(self, seconds):
-        """After `hold`."""
+        """Advance the frozen clock. Call `hold` first."""
         self._held.advance(seconds)
-        # Durations are told in whole milliseconds, rounded down: 0.2 s could be 199.
+        # Durations are rounded down to milliseconds, so 0.2 s could read as 199 ms.
         self._margin_s += 0.0005
 
     def set_forward(self, seconds):
-        """Sets the time of day; durations stay as they are."""
+        """Move the wall clock forward without affecting monotonic time."""
         self._ahead_ms += seconds * 1000
 
     def wall_ms(self):

@@ -1,4 +1,4 @@
-"""A nameserver and a group of real replicas in this process, with our own client."""
+"""An in-process nameserver and broker group, with factories for dledger clients."""
 
 import contextlib
 
@@ -20,7 +20,7 @@ TIMING = {"register_interval_s": 0.5, "register_timeout_s": 1.0}
 
 
 class Cluster:
-    """What a test of a whole cluster works with."""
+    """Handle to a running in-process cluster."""
 
     def __init__(self, brokers, nameserver):
         self.brokers = brokers
@@ -30,7 +30,7 @@ class Cluster:
         return await serving_leader(self.brokers)
 
     async def kill_leader(self):
-        """Ends the leader as a killed process ends; returns the new one."""
+        """Crash the leader and return the new leader."""
         broker = await self.leader()
         self.brokers.pop(broker.config.replica_id)
         broker.raft.crash()
@@ -43,7 +43,7 @@ class Cluster:
         await client.close()
 
     async def same_state(self):
-        """Waits until all replicas have applied the same and hold the same."""
+        """Wait until all replicas have the same applied index and state digest."""
 
         def same():
             return (

@@ -1,4 +1,4 @@
-"""A walk over all pages of the web console: a page that no entry here leads to fails it."""
+"""Crawler that visits every page of the web console. A route missing from `PAGES` fails."""
 
 import re
 from types import MappingProxyType
@@ -13,9 +13,9 @@ from cli.web.formatting import link
 from dledger import ConsumeFrom, Message, Producer, PushConsumer
 from tests.support.waiting import wait_until
 
-# Becomes an element, and takes the title, where a page forgets that it is text.
+# Creates an element and changes the title if a page does not escape it.
 HOSTILE_TEXT = "'\"><img id=taken src=/none onerror=\"document.title='taken'\">"
-# As much of that as brokers allow in names: a page that decodes an address twice shows elements.
+# Valid broker-side names that turn into markup if a page decodes its URL twice.
 HOSTILE_TOPIC = "--%3Cimg%20id%3Dtaken%3E|t"
 HOSTILE_GROUP = "--%22%3E%3Cimg%20id%3Dtaken%3E|g"
 RIGHT = re.compile(
@@ -23,7 +23,7 @@ RIGHT = re.compile(
 )
 _RAW = re.compile(r"Traceback|File \"|\w+(Error|Exception)\b|<\w+[^>]* at 0x|&(lt|gt|amp|#\d+);")
 
-# What each page is asked for, by the name of the field in its address.
+# Query parameters of each page, mapped to the keys of their values in `names`.
 PAGES = MappingProxyType(
     {
         "/": {},
@@ -42,7 +42,7 @@ PAGES = MappingProxyType(
 
 
 def addresses(names):
-    """Returns the addresses of all pages, actions among them, for things with these names."""
+    """Return the URLs of all pages and action forms for the given resource names."""
     app = make_app(
         Console(Cluster(nameservers=[]), cookie="", is_secure=False), hosts=[], scheme=""
     )
@@ -56,13 +56,13 @@ def addresses(names):
         if key == "delete-topic":
             fields["name"] = names["topic"]
         elif key == "quota":
-            del fields["group"]  # of one or the other
+            del fields["group"]  # a quota applies to a topic or a group, not both
         found.append(link(f"/do/{key}", **fields))
     return found
 
 
 def things(topic, group, message_id, text=None, user="ann"):
-    """Returns the names of things to walk to."""
+    """Return the resource names to put in page URLs."""
     return {
         "topic": topic,
         "group": group,
@@ -75,7 +75,7 @@ def things(topic, group, message_id, text=None, user="ann"):
 
 
 def filled(cluster, topic, group, text):
-    """Makes a topic with two messages, of which a group consumes one; returns their names."""
+    """Create a topic with two messages, consume one, and return the resource names."""
     cluster.create_topic(topic, queue_count=1)
     with Producer("p", nameserver=cluster.nameserver) as producer:
         message = Message(topic, text.encode(), keys=["key"], properties={text: text})
@@ -91,13 +91,13 @@ def filled(cluster, topic, group, text):
 
 
 def walk(page, names, allowed=(), patient=False):
-    """Visits all pages; returns what is wrong with them, and the text of each.
+    """Visit all pages and return the problems found and the text of each page.
 
     Args:
-        page: From `looking`.
-        names: From `things`.
-        allowed: Statuses that pages may answer with, beside 200.
-        patient: Ask again while the cluster does not answer; each answer has to be a good one.
+        page: The browser page.
+        names: Resource names by kind.
+        allowed: HTTP status codes to accept besides 200.
+        patient: Retry while the status is 502. Every response is still checked.
     """
     wrong, texts = [], {}
     page.on("response", lambda r: wrong.append(r.url) if _is_part(r) and r.status >= 400 else 0)
@@ -118,7 +118,7 @@ def _is_part(response):
 
 
 def _visit(page, address, wrong):
-    if address.startswith("/message/body"):  # a file, if all is well
+    if address.startswith("/message/body"):  # normally a file download
         answer = page.context.request.get(address)
         if "attachment" in answer.headers.get("content-disposition", ""):
             return answer.status, ""

@@ -1,4 +1,4 @@
-"""Consumers of a fake cluster with short intervals, and topics with something in them."""
+"""Helpers that fill topics of a fake cluster and create consumers with short intervals."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from dledger.message import Message, ReceivedMessage
 from dledger.model import ConsumeFrom
 from tests.support.fake_cluster import FakeCluster
 
-# For clusters in which somebody is dead or mute: requests to them are given up soon.
+# Short timeouts, for clusters with a dead or unresponsive server.
 QUICK = SessionConfig(request_timeout_s=1.0, connect_timeout_s=1.0, operation_timeout_s=3.0)
-# For all others: a machine that stands still for seconds has no request made twice.
+# Long timeouts, so that a machine stall of several seconds causes no retry.
 PATIENT = SessionConfig(request_timeout_s=30.0, connect_timeout_s=30.0, operation_timeout_s=60.0)
 SENDING = ProducerConfig(session=PATIENT, attempt_timeout_s=30.0, send_timeout_s=60.0)
 
@@ -66,7 +66,7 @@ def sync_consumer(cluster: FakeCluster, **changes: Any) -> PushConsumer:
 async def fill(
     cluster: FakeCluster, count: int, queues: int = 1, *, body: bytes | None = None
 ) -> None:
-    """Sends messages with one body, or with the bodies 0, 1, ..., to the queues in turn."""
+    """Send `count` messages round robin. Without `body`, the bodies are 0, 1, and so on."""
     cluster.create_topic("t", queues)
     async with AsyncProducer("pg", nameserver=cluster.nameserver, config=SENDING) as producer:
         await asyncio.gather(
@@ -78,7 +78,7 @@ async def fill(
 
 
 async def read(reader: AsyncPushConsumer, count: int) -> list[ReceivedMessage]:
-    """Iterates until so many messages have come, however late; no other one follows."""
+    """Consume exactly `count` messages and assert that no more follow."""
     found: list[ReceivedMessage] = []
     async for message in reader:
         found.append(message)
@@ -100,9 +100,9 @@ def committed(cluster: FakeCluster) -> dict[int, int]:
 def running(
     messages: int, queues: int = 1, *, body: bytes | None = None, **more: Any
 ) -> Iterator[FakeCluster]:
-    """A cluster with some messages on a thread of its own, for programs without a loop.
+    """Run a fake cluster on a background thread, for synchronous tests.
 
-    Without messages there is no topic either.
+    The topic is created only if `messages` is not zero.
     """
     loop = BackgroundLoop("fake cluster")
     loop.start()

@@ -1,4 +1,4 @@
-"""What the broker's handlers declare of themselves, as the page on security shows it."""
+"""The permission declarations of the broker's handlers, as listed in the security docs."""
 
 import runpy
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The ways for a consumer to end while its readers have messages in hand."""
+"""Ways to shut down a consumer while its readers have unacked messages."""
 
 from __future__ import annotations
 
@@ -18,19 +18,21 @@ WAYS = ("idle", "at work", "cancelled", "exception", "killed", "interrupted")
 
 
 class EndError(BaseException):
-    """What takes a program out of all it does; no failure of a message."""
+    """Exception that unwinds the whole program and is not treated as a message failure."""
 
 
 class End:
-    """Has readers keep what they take from some moment on, until the consumer has ended.
+    """Shutdown scenario that blocks readers on their messages until the consumer has stopped.
 
-    `idle`: nobody has anything in hand. `at work`: handlers return while it closes. `cancelled`,
-    `exception`: so its readers are left, and with them its `with` block. `killed`: it does nothing
-    any more. `interrupted`: who closes it is interrupted while handlers are waited for.
+    * `idle`: no reader has an unacked message.
+    * `at work`: handlers return while the consumer closes.
+    * `cancelled`, `exception`: the readers and the `with` block exit for that reason.
+    * `killed`: the consumer stops without any cleanup.
+    * `interrupted`: `close` is interrupted while it waits for handlers.
     """
 
     def __init__(self, way: str, after: int) -> None:
-        """Begins when so many messages are processed."""
+        """Start blocking readers once `after` messages have been processed."""
         self.way = way
         self._after = after
         self._breaks = False
@@ -46,20 +48,20 @@ class End:
         return True
 
     async def hold(self, done: int) -> None:
-        """Keeps a task at its message."""
+        """Block the calling task on its current message."""
         await asyncio.sleep(0)
         while self._holds(done):
             await asyncio.sleep(0.002)
 
     def hold_thread(self, done: int) -> None:
-        """As `hold`."""
+        """Block the calling thread on its current message."""
         while self._holds(done):
             time.sleep(0.002)
 
     async def come(
         self, cluster: FakeCluster, member: AsyncPushConsumer, tasks: list[asyncio.Task[None]]
     ) -> None:
-        """Ends a member and those who read from it."""
+        """Shut down an asyncio consumer and its reader tasks."""
         async with asyncio.timeout(DEADLINE_S):
             match self.way if self.is_reached else "idle":
                 case "cancelled" | "exception" as way:
@@ -73,7 +75,7 @@ class End:
                 case "killed":
                     await _kill(member)
                     _cancel(tasks)
-                    cluster.group.locks.clear()  # they expire
+                    cluster.group.locks.clear()  # simulate lock expiry
                 case way:
                     closing = asyncio.create_task(member.close())
                     await asyncio.sleep(0)
@@ -81,7 +83,7 @@ class End:
                         closing.cancel()
                         await member._loop_ends()
                         _cancel(tasks)
-                        cluster.group.locks.clear()  # of what is in hand: they expire
+                        cluster.group.locks.clear()  # the locks for unacked messages expire
                     self.is_over = True
                     await asyncio.wait([closing])
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -90,7 +92,7 @@ class End:
     def come_to_threads(
         self, cluster: FakeCluster, member: PushConsumer, threads: list[threading.Thread]
     ) -> None:
-        """As `come`; nobody cancels threads."""
+        """Shut down a blocking consumer. Threads cannot be cancelled, so they raise instead."""
         match self.way if self.is_reached else "idle":
             case "cancelled" | "exception":
                 self._breaks = True
@@ -129,8 +131,8 @@ def _cancel(tasks: list[asyncio.Task[None]]) -> None:
 
 
 async def _kill(member: AsyncPushConsumer) -> None:
-    """Has a member commit nothing, give nothing back, and vanish."""
-    member.forked()  # else its `close` would do something
+    """Stop a consumer without committing offsets or returning messages."""
+    member.forked()  # makes `close` a no-op
     member.stop()
     await asyncio.gather(*member.reader._tasks.cancel(), return_exceptions=True)
     await member.reader._queues.stop_reading()

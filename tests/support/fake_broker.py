@@ -1,8 +1,8 @@
-"""A broker group in memory, on real sockets, that fails as a script tells it.
+"""In-memory broker group on real sockets, with scripted failures.
 
-All replicas share one log, as if replication were instant; what is interesting is who says that it
-leads, who can be reached, and what becomes of single requests. Not a model of the real broker's
-durability: for that there are the simulation and the integration tests.
+All replicas share one log, as if replication were instant. The fake models leadership, reachability
+and the outcome of individual requests. It does not model durability; the simulation and the
+integration tests cover that.
 """
 
 from __future__ import annotations
@@ -84,10 +84,10 @@ ANY_REPLICA = (
 
 @dataclass
 class Fault:
-    """What to do with one request instead of serving it.
+    """Scripted failure of one request.
 
-    `store` serves it first; then `code` answers with an error, `close` breaks the connection, and
-    neither of them leaves the request without an answer.
+    With `store`, the message is stored first. Then `code` sends an error response, or `close`
+    aborts the connection. If neither is set, no response is sent.
     """
 
     store: bool = False
@@ -116,13 +116,13 @@ class FakeReplica:
         self.group = group
         self.number = number
         self.server: RemotingServer | None = None
-        self.port = free_port()  # also while it is down
-        self.faults: deque[Fault] = deque()  # for sends, one each
+        self.port = free_port()  # reserved even while the replica is down
+        self.faults: deque[Fault] = deque()  # each send consumes one
         self.requests: list[int] = []
         self.clients: dict[str, dict[str, Connection]] = defaultdict(dict)  # group -> id -> conn
-        self.serving = True  # False: elected but not yet ready, answers "not leader"
-        self.mute = False  # True: takes requests and answers none, as a stopped process does
-        self.holds_pulls = False  # True: it never sees a new message, as one cut off from the group
+        self.serving = True  # False: elected but not ready, responds "not leader"
+        self.mute = False  # True: never responds, like a stopped process
+        self.holds_pulls = False  # True: pulls hang, as on a partitioned replica
 
     @property
     def address(self) -> str:
@@ -138,7 +138,7 @@ class FakeReplica:
         self.port = self.server.port
 
     async def kill(self) -> None:
-        """Breaks all connections and stops listening, as SIGKILL does."""
+        """Abort all connections and stop listening, as after SIGKILL."""
         server, self.server = self.server, None
         self.clients.clear()
         if server is not None:
@@ -469,38 +469,39 @@ class FakeReplica:
 
 
 class FakeGroup:
-    """A broker group: replicas, one log, a leader."""
+    """A broker group whose replicas share one log."""
 
     def __init__(self, name: str, replica_count: int, clock_ms: Callable[[], int]) -> None:
         self.name = name
         self.replicas = [FakeReplica(self, number) for number in range(replica_count)]
         self.leader: int | None = 0
         self.term = 1
-        self.hint_of_the_dead: str | None = None  # what followers say while they elect
+        self.hint_of_the_dead: str | None = None  # stale leader hint during an election
         self.topics: dict[str, TopicConfig] = {}
         self.log: dict[tuple[str, int], list[StoredMessage]] = defaultdict(list)
         self.first_offset: dict[tuple[str, int], int] = {}
         self.offsets: dict[tuple[str, str, int], int] = {}
         self.commits: list[tuple[str, str, int, int]] = []
         self.watch_commit: Callable[[tuple[str, str, int], int], None] = lambda _key, _offset: None
-        self.commit_delay_s = 0.0  # until a commit is answered, not until it counts
-        self.lowered: list[tuple[tuple[str, str, int], int, int]] = []  # by no reset: from, to
+        self.commit_delay_s = 0.0  # delays the response, not the commit itself
+        self.lowered: list[tuple[tuple[str, str, int], int, int]] = []  # (key, old, new), no resets
         self.tells_time = False
-        self.gives_whole_batches = False  # also to who has read some of one
-        self.batch_begins: dict[tuple[str, int, int], int] = {}  # by the place of each message
-        # Groups that wait for a topic begin with its first message; brokers of Apache do not care.
+        self.gives_whole_batches = False  # even if the pull starts inside a batch
+        self.batch_begins: dict[tuple[str, int, int], int] = {}  # message -> batch start
+        # Start groups that subscribed before the topic existed at offset 0, unlike Apache's
+        # brokers.
         self.lets_groups_begin = False
-        self.waiting: dict[str, set[str]] = defaultdict(set)  # topic: groups that want it
+        self.waiting: dict[str, set[str]] = defaultdict(set)  # topic -> subscribed groups
         self.retry_max = 16
         self.locks: dict[tuple[str, MessageQueue], str] = {}
         self.batch_sizes: list[int] = []
         self.refused: dict[str, int] = {}
         self.poison: list[bytes] = []
         self.send_delay_s = 0.0
-        self.refuse_send_back = ""  # the remark
+        self.refuse_send_back = ""  # error remark; empty to accept
         self.sent_back: list[ConsumerSendBackHeader] = []
-        self.recognises = False  # repeated sends, as our broker does
-        # (producer id, topic, queue id, sequence, count): every attempt, and where it is stored
+        self.recognises = False  # deduplicate sends, like the real broker
+        # Attempts as (producer id, topic, queue id, sequence, count), and their stored positions.
         self.sends: list[tuple[str, str, int, int | None, int]] = []
         self.stored: dict[tuple[str, str, int, int | None, int], tuple[int, list[str]]] = {}
         self.now_ms = clock_ms
@@ -513,12 +514,12 @@ class FakeGroup:
         return self.replicas[self.leader].address
 
     def elect(self, number: int) -> None:
-        """Makes a replica the leader of the next term."""
+        """Make a replica the leader of the next term."""
         self.term += 1
         self.leader = number
 
     def reset(self, consumer_group: str, queue: MessageQueue, offset: int) -> None:
-        """Moves a consumer group and tells its members, as brokers of Apache do."""
+        """Reset a consumer group's offset and notify its members, as Apache's brokers do."""
         self.offsets[consumer_group, queue.topic, queue.queue_id] = offset
         body = encode_offset_table({queue: offset})
         for replica in self.replicas:
@@ -527,7 +528,7 @@ class FakeGroup:
                 member.send_oneway(code, {"group": consumer_group, "topic": queue.topic}, body)
 
     def commit(self, key: tuple[str, str, int], offset: int) -> None:
-        """Takes a consumer offset, in either direction."""
+        """Store a consumer offset, even if it is lower than the current offset."""
         self.watch_commit(key, offset)
         before = self.offsets.get(key, 0)
         if offset < before:
@@ -591,7 +592,7 @@ class FakeGroup:
         return offset_id
 
     def send_back(self, header: ConsumerSendBackHeader, host: bytes) -> None:
-        """Stores a failed message for its group again, at once."""
+        """Store a failed message in its group's retry or dead-letter topic without delay."""
         self.sent_back.append(header)
         (found,) = [m for m in self.messages() if m.physical_offset == header.physical_offset]
         old = decode_stored(found.raw)

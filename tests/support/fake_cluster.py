@@ -1,4 +1,4 @@
-"""A nameserver in memory, on a real socket, and its fake broker groups."""
+"""In-memory nameserver on a real socket, with fake broker groups."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.ports import free_port
 
 
 class FakeCluster:
-    """A nameserver and broker groups. `async with FakeCluster() as cluster`."""
+    """A fake nameserver and its broker groups. Use as an async context manager."""
 
     def __init__(
         self,
@@ -36,17 +36,17 @@ class FakeCluster:
         recognises: bool = False,
         clock: Clock | None = None,
     ) -> None:
-        self.now_ms = 1_700_000_000_000  # stands still, unless there is a clock
+        self.now_ms = 1_700_000_000_000  # constant; used if there is no clock
         self._clock = clock
         self.groups = {name: FakeGroup(name, replica_count, self._wall_ms) for name in group_names}
         for group in self.groups.values():
             group.recognises = recognises
             group.tells_time = clock is not None
         self.auto_create = auto_create
-        self.stale_leader: dict[str, str] = {}  # what the nameserver believes, if not the truth
+        self.stale_leader: dict[str, str] = {}  # group name -> wrong leader address to report
         self.nameserver_requests: list[int] = []
         self._nameserver: RemotingServer | None = None
-        self._port = free_port()  # also while it is down
+        self._port = free_port()  # reserved even while the nameserver is down
 
     def _wall_ms(self) -> int:
         return self.now_ms if self._clock is None else self._clock.wall_ms()

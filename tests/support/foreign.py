@@ -1,4 +1,4 @@
-"""One request as another client sends it: its language and version, on a connection of its own."""
+"""Single requests that carry the language and version of another client."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def call_as(
     language: str,
     version: int = JAVA_5_3_3,
 ) -> Command:
-    """Returns a server's answer."""
+    """Send one request on a new connection and return the response."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     decoder = FrameDecoder(FRAME_BYTES_MAX)

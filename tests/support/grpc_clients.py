@@ -1,4 +1,4 @@
-"""A bare 5.x client: one call a method, and a Telemetry stream."""
+"""Minimal RocketMQ 5.x gRPC client, with a Telemetry stream."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,7 @@ METADATA = {"x-mq-client-id": "c", "x-mq-language": "JAVA"}
 
 
 def message(topic="t", unique_key="01", body=b"x", users=None, **system):
-    """A message as official clients send it."""
+    """Return a message in the form that the official clients send."""
     return pb.Message(
         topic=pb.Resource(name=topic),
         user_properties=users or {},
@@ -26,14 +26,14 @@ def message(topic="t", unique_key="01", body=b"x", users=None, **system):
 
 
 class GrpcClient:
-    """Calls one replica. Everything is asked as `await client.query_route(...)` answers."""
+    """gRPC client for one replica."""
 
     def __init__(self, connection, metadata):
         self._connection = connection
         self.metadata = metadata
 
     async def answers(self, method, timeout_s=30.0, **fields):
-        """Makes a call and returns all messages of its answer."""
+        """Call a method and return all response messages."""
         request = getattr(pb, f"{method}Request")(**fields)
         answers = await self._connection.call(
             f"/{SERVICE_NAME}/{method}", request.SerializeToString(), self.metadata, timeout_s
@@ -41,23 +41,23 @@ class GrpcClient:
         return [getattr(pb, f"{method}Response").FromString(answer) for answer in answers]
 
     async def call(self, method, timeout_s=30.0, **fields):
-        """Makes a call of one answer and returns it."""
+        """Call a unary method and return its response."""
         [answer] = await self.answers(method, timeout_s, **fields)
         return answer
 
     async def done(self, method, **fields):
-        """Makes a call that must succeed."""
+        """Call a unary method and assert that it succeeds."""
         answer = await self.call(method, **fields)
         assert answer.status.code == Code.OK, answer.status
         return answer
 
     async def send(self, *messages):
-        """Sends messages and returns what became of each."""
+        """Send messages and return the result entry of each."""
         return (await self.call("SendMessage", messages=messages)).entries
 
     @contextlib.asynccontextmanager
     async def telemetry(self, settings=None):
-        """A Telemetry stream; settings are sent, and their answer is taken off it."""
+        """Open a Telemetry stream. If `settings` is given, send it and consume the response."""
         call = self._connection.begin(f"/{SERVICE_NAME}/Telemetry", self.metadata)
         stream = TelemetryStream(call)
         if settings is not None:
@@ -71,31 +71,31 @@ class GrpcClient:
             call.cancel()
 
     async def close(self):
-        """Closes the connection."""
+        """Close the connection."""
         self._connection.close()
         await self._connection.wait_closed()
 
 
 class TelemetryStream:
-    """What client and broker say to each other."""
+    """Bidirectional stream of Telemetry commands between client and broker."""
 
     def __init__(self, call):
         self._call = call
         self.settings = None
 
     def say(self, **command):
-        """Sends a command."""
+        """Send a command."""
         self._call.write(pb.TelemetryCommand(**command).SerializeToString())
 
     async def hear(self, timeout_s=30.0):
-        """Returns the next command."""
+        """Return the next command."""
         async with asyncio.timeout(timeout_s):
             return pb.TelemetryCommand.FromString(await anext(self._call))
 
 
 @contextlib.asynccontextmanager
 async def connected(address, client_id="c", language="JAVA", context=None):
-    """A client of the replica that serves gRPC at an address."""
+    """Yield a client connected to a gRPC address."""
     metadata = {"x-mq-client-id": client_id, "x-mq-language": language}
     made = GrpcClient(await grpc_client.connect(*split_address(address), context=context), metadata)
     try:
@@ -106,7 +106,7 @@ async def connected(address, client_id="c", language="JAVA", context=None):
 
 @contextlib.asynccontextmanager
 async def grpc_group(directory, count=3, **changes):
-    """A broker group that serves gRPC; yields its brokers, the leader first."""
+    """Start a broker group with gRPC enabled and yield (brokers, leader)."""
     async with broker_group(directory, count, grpc_port=0, **changes) as brokers:
         leader = await serving_leader(brokers)
         await until(lambda: leader.store.topic("rmq_sys_wheel_timer"), "system topics exist")
@@ -115,16 +115,16 @@ async def grpc_group(directory, count=3, **changes):
 
 
 def address_of(broker):
-    """Where a broker serves gRPC."""
+    """Return the gRPC address of a broker."""
     return f"127.0.0.1:{broker.grpc_port}"
 
 
 def followers(brokers, leader):
-    """The brokers that do not lead."""
+    """Return all brokers except the leader."""
     return [broker for broker in brokers.values() if broker is not leader]
 
 
 async def crash(brokers, broker):
-    """Ends a broker as a killed process does."""
+    """Crash a broker and remove it from `brokers`."""
     brokers.pop(broker.config.replica_id)
     await broker.crash()

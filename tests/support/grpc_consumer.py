@@ -1,4 +1,4 @@
-"""A consumer of 5.x clients by hand: raw calls of the protocol, and what the answers hold."""
+"""Minimal RocketMQ 5.x consumer that makes raw gRPC calls."""
 
 import contextlib
 
@@ -10,7 +10,7 @@ SERVICE = "/apache.rocketmq.v2.MessagingService/"
 
 
 class GrpcPeer:
-    """One client object on a connection of its own."""
+    """gRPC client with its own connection."""
 
     def __init__(self, connection, client_id):
         self.connection = connection
@@ -18,7 +18,7 @@ class GrpcPeer:
         self.metadata = {"x-mq-client-id": client_id, "x-mq-language": "PYTHON"}
 
     async def call(self, request, timeout_s=30.0):
-        """Returns all answers to a request."""
+        """Return all response messages for a request."""
         method = type(request).__name__.removesuffix("Request")
         response = getattr(pb, f"{method}Response")
         answers = await self.connection.call(
@@ -32,7 +32,7 @@ class GrpcPeer:
 
 
 class GrpcConsumer(GrpcPeer):
-    """A member of a group that receives one topic."""
+    """Consumer group member that receives from one topic."""
 
     topic, group = "t", "g"
 
@@ -52,7 +52,7 @@ class GrpcConsumer(GrpcPeer):
         return request
 
     async def receive(self, **more):
-        """Returns the messages of an answer, having looked at its form."""
+        """Receive messages and check the structure of the response stream."""
         first, *rest = await self.call(self.receive_request(**more))
         if first.status.code == Code.MESSAGE_NOT_FOUND:
             assert not rest
@@ -62,7 +62,7 @@ class GrpcConsumer(GrpcPeer):
         return [answer.message for answer in rest]
 
     async def ack(self, *messages, **changes):
-        """Returns the status of the whole and of each."""
+        """Acknowledge messages and return the overall status and the status of each entry."""
         common = {"group": pb.Resource(name=self.group), "topic": pb.Resource(name=self.topic)}
         entries = [
             pb.AckMessageEntry(
@@ -75,7 +75,7 @@ class GrpcConsumer(GrpcPeer):
         return answer.status.code, [entry.status.code for entry in answer.entries]
 
     async def change(self, message, seconds):
-        """Sets the time anew; the message has its new handle then."""
+        """Change a message's invisible duration and update its receipt handle."""
         properties = message.system_properties
         answer = await self.one(
             pb.ChangeInvisibleDurationRequest(
@@ -96,7 +96,7 @@ class GrpcConsumer(GrpcPeer):
 
 @contextlib.asynccontextmanager
 async def grpc_consumer(port, client_id="consumer-1", kind=GrpcConsumer):
-    """A client of the broker that takes gRPC on a port."""
+    """Yield a client connected to a local gRPC port."""
     connection = await connect("127.0.0.1", port)
     try:
         yield kind(connection, client_id)

@@ -1,4 +1,4 @@
-"""Scripted ends of gRPC connections."""
+"""Scripted gRPC services and raw HTTP/2 clients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SERVICE = "test.Echo"
 
 
 class EchoStream:
-    """Answers each message of a stream with itself, and ends when the client does."""
+    """Stream that echoes each message and ends when the client half-closes."""
 
     def __init__(self, call: Call) -> None:
         self.call = call
@@ -32,7 +32,7 @@ class EchoStream:
 
 
 class EchoService:
-    """Answers with what came, unless told otherwise; keeps what happened."""
+    """Service that records calls and, by default, echoes the request."""
 
     streams = frozenset({"Chat"})
 
@@ -65,7 +65,7 @@ def new_server(service: EchoService, **limits: Any) -> GrpcServer:
 
 @asynccontextmanager
 async def serving_grpc(service: EchoService, **limits: Any) -> AsyncIterator[GrpcServer]:
-    """A server on a free port."""
+    """Yield a gRPC server on a free port."""
     server = new_server(service, **limits)
     await server.start("127.0.0.1", 0)
     try:
@@ -78,7 +78,7 @@ _endings: set[asyncio.Task[None]] = set()
 
 
 async def connect(host: str, port: int, **more: Any) -> ClientConnection:
-    """A connection that is gone when its loop ends, also if the server has not followed it yet."""
+    """Open a connection that is aborted at loop shutdown if it has not fully closed."""
     connection = await grpc_client.connect(host, port, **more)
 
     async def end_with_the_loop() -> None:
@@ -94,7 +94,7 @@ async def connect(host: str, port: int, **more: Any) -> ClientConnection:
 
 
 def request_fields(method: str = "Say", **more: str) -> list[Field]:
-    """Header fields as clients send them."""
+    """Return the header fields of a typical client request."""
     fields = {
         ":method": "POST",
         ":scheme": "http",
@@ -112,7 +112,7 @@ def header_block(fields: list[Field]) -> bytes:
 
 
 class Wire(asyncio.Transport):
-    """What the server writes, for the client to read."""
+    """Transport that collects the bytes the server writes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -147,7 +147,7 @@ class Wire(asyncio.Transport):
 
 
 class RawHttp2:
-    """A bare socket that sends whatever frames it is told, and lists those that come."""
+    """Raw socket that sends and receives arbitrary HTTP/2 frames."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -162,12 +162,12 @@ class RawHttp2:
         self.writer.write(encode_frame(kind, flags, stream, payload))
 
     def call(self, stream: int, message: bytes, method: str = "Say", **more: str) -> None:
-        """Sends a whole unary call."""
+        """Send a complete unary call."""
         self.send(FrameType.HEADERS, 4, stream, header_block(request_fields(method, **more)))
         self.send(FrameType.DATA, 1, stream, struct.pack(">BL", 0, len(message)) + message)
 
     async def receive(self) -> tuple[int, int, int, bytes] | None:
-        """Returns type, flags, stream and payload of the next frame; None at the end."""
+        """Return (type, flags, stream, payload) of the next frame, or None at EOF."""
         try:
             head = await self.reader.readexactly(HEAD_BYTES)
             high, low, kind, flags, stream = HEAD.unpack(head)
@@ -176,7 +176,7 @@ class RawHttp2:
             return None
 
     async def next(self, *kinds: int) -> tuple[int, int, int, bytes]:
-        """Returns the next frame of these kinds; others are passed over."""
+        """Return the next frame of one of the given types, skipping other frames."""
         while True:
             frame = await self.receive()
             assert frame is not None, f"the connection ended before a frame of {kinds}"
@@ -184,7 +184,7 @@ class RawHttp2:
                 return frame
 
     async def status(self, stream: int) -> tuple[str, str]:
-        """Returns how a call ends: its status and text."""
+        """Return the final status and message of a call."""
         while True:
             _, flags, number, payload = await self.next(FrameType.HEADERS)
             fields = dict(self.fields.decode(payload))
@@ -194,7 +194,7 @@ class RawHttp2:
                 )
 
     async def goaway(self) -> tuple[int, str]:
-        """Returns code and text of the end of the connection, which must follow."""
+        """Wait for GOAWAY and EOF, and return the error code and debug text."""
         payload = (await self.next(FrameType.GOAWAY))[3]
         while await self.receive() is not None:
             pass

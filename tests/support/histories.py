@@ -209,7 +209,7 @@ def call(
 
 
 def consumed(values: list[Any], t: float = 20, consumer: str = "c0") -> list[AnyRecord]:
-    """Returns the events of one consumer that gets everything in order, without mistakes."""
+    """Return the events of one consumer that processes all values in order."""
     events: list[AnyRecord] = [assign(consumer, t - 1, offset=0)]
     for offset, value in enumerate(values):
         events.append(deliver(value, offset, t + offset, consumer))
@@ -218,7 +218,7 @@ def consumed(values: list[Any], t: float = 20, consumer: str = "c0") -> list[Any
 
 
 def log_run(count: int = 8) -> list[AnyRecord]:
-    """Returns a valid run: sequential appends under a fault that bit, then three final reads."""
+    """Return a valid run: sequential appends, an effective fault and three final reads."""
     values = list(range(100, 100 + count))
     records: list[AnyRecord] = [
         Meta(workload="W1", nemeses=["F1"], nodes=NODES, acks_min=5, acks_in_faults_min=2)
@@ -230,7 +230,7 @@ def log_run(count: int = 8) -> list[AnyRecord]:
 
 
 def judged(*records: AnyRecord) -> Verdict:
-    """Judges records; without a meta line nothing is asked of the run."""
+    """Check the records. Without a `Meta` record, require no final reads or minimum acks."""
     given = list(records)
     if not any(isinstance(record, Meta) for record in given):
         given.insert(0, meta())

@@ -1,4 +1,4 @@
-"""Hosts of a test's own, in network namespaces."""
+"""Isolated test hosts in network namespaces."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @contextmanager
 def network_of(hosts: Iterable[str], *, with_files: bool = False) -> Iterator[NamespaceNetwork]:
-    """Makes hosts, `with_files` of their own if asked; skips the test where that cannot be."""
+    """Yield a network of hosts, or skip the test if namespaces are unavailable.
+
+    `with_files` also requires bind mounts, so that each host can have private directories.
+    """
     able = probe_capabilities()
     bind = able.bind if with_files else ""
     if able.backend is Backend.PROXY or able.nested or bind:
@@ -32,7 +35,7 @@ def network_of(hosts: Iterable[str], *, with_files: bool = False) -> Iterator[Na
 
 
 class Machine:
-    """A network namespace with /opt, /var/lib and a home of its own, all empty."""
+    """Network namespace with its own empty /opt, /var/lib and home directory."""
 
     def __init__(self, network: NamespaceNetwork, name: str, disk: Path) -> None:
         self._prefix = network.command_prefix(name)
@@ -42,7 +45,7 @@ class Machine:
             (disk / folder).mkdir(parents=True)
 
     def run(self, command: str, timeout_s: float = 120) -> str:
-        """Runs a line of the guide as it stands there; returns what it prints."""
+        """Run a shell command from the guide verbatim and return its stdout."""
         mounts = " && ".join(f"mount --bind {self._disk}/{f} /{f}" for f in ("opt", "var/lib"))
         script = f"{mounts} && cd {self._disk}/home && {command}"
         done = subprocess.run(
@@ -57,11 +60,11 @@ class Machine:
         return done.stdout
 
     def lose_disk(self) -> None:
-        """Leaves nothing of what its servers have stored; none of them runs."""
+        """Delete all server data. The servers must be stopped."""
         shutil.rmtree(self._disk / "var/lib/dledger")
 
     def install(self) -> None:
-        """Does what the first two commands do: the package of this checkout in /opt/dledger."""
+        """Install this checkout in /opt/dledger, in place of the guide's first two commands."""
         folder = self._disk / "opt/dledger/bin"
         folder.mkdir(parents=True)
         program = folder / "dledger"

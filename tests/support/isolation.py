@@ -1,10 +1,15 @@
-"""Asks a broker everything there is to ask, as a user whose rights lie elsewhere.
+"""Tenant isolation checks: call every broker API as a user from another team.
 
-Team `orders` has topics, groups, messages, clients and users. Ben may do everything under `bills`.
-Every request code and every gRPC method is called as Ben: with the other team's names, with his own
-names around the other team's offsets and handles, with names of nothing, and without names. What
-comes back may hold nothing of the other team that the call did not say itself, and nothing of
-theirs may be another afterwards.
+Team `orders` (user Ann) owns topics, groups, messages, clients and users. Ben has full permissions
+on the prefix `bills` only. Every request code and gRPC method is called as Ben with:
+
+* the other team's names,
+* Ben's names combined with the other team's offsets and handles,
+* nonexistent names,
+* no names.
+
+A response must not reveal data of the other team that was not in the request, and the other team's
+state must not change.
 """
 
 import contextlib
@@ -29,7 +34,7 @@ from tests.support.brokers import TestClient
 from tests.support.grpc_clients import grpc_group
 
 SECRETS = {"ann": "the secret of ann", "ben": "the secret of ben"}
-# What nobody outside the team may ever be told. Its other names Ben may hear if he has said them.
+# Strings that must not leak. A response may contain them only if the request did.
 HIDDEN = ("hidden body", "hidden-key", "hidden-tag", "hidden-client", "orders-plans", "shop-night")
 _ANSWER = int(Code.PUSH_REPLY_MESSAGE_TO_CLIENT)
 THEIRS = ("orders", "shop", "ann")
@@ -53,7 +58,7 @@ USER_FIELDS = ("username",)
 
 
 class SigningClient(TestClient):
-    """Signs each request as a user, as RocketMQ's clients do."""
+    """Client that signs each request as a user, as RocketMQ's clients do."""
 
     __test__ = False
 
@@ -74,13 +79,13 @@ class SigningClient(TestClient):
 
 
 class Teams:
-    """A broker with both teams at work, and the places of what `orders` has."""
+    """A broker with two active teams, and the offsets and handles of team `orders`."""
 
     def __init__(self, broker, credentials):
         self.broker = broker
         self.root = SigningClient(broker.address, "root", credentials.secret_key)
-        self.told = []  # what the broker says to Ben by itself
-        self.asked = []  # what it says to Ann
+        self.told = []  # requests pushed to Ben
+        self.asked = []  # requests pushed to Ann
         self.ann = SigningClient(broker.address, "ann", SECRETS["ann"], self.asked)
         self.ben = SigningClient(broker.address, "ben", SECRETS["ben"], self.told)
         self.places = {}
@@ -102,7 +107,7 @@ class Teams:
         await done(self.root, Code.AUTH_CREATE_ACL, {"subject": subject}, body)
 
     async def settle(self):
-        """Puts both teams to work."""
+        """Create the users, topics, consumers and messages of both teams."""
         await self.create_user("ann", "orders", "shop")
         await self.create_user("ben", "bills", "bills")
         for topic in ("orders", "orders-plans"):
@@ -140,7 +145,7 @@ class Teams:
         }
 
     async def state(self):
-        """All that `orders` has, as the administrator sees it."""
+        """Return the full state of team `orders`, as seen by the administrator."""
         found = {}
         for code, fields in (
             (Code.GET_TOPIC_CONFIG, {"topic": "orders"}),
@@ -165,7 +170,7 @@ class Teams:
 
 
 async def done(client, code, fields=None, body=b""):
-    """Makes a request that must succeed."""
+    """Send a request and assert that it succeeds."""
     answer = await client.call(code, fields or {}, body)
     assert answer.code == 0, (code, answer.remark)
     return answer
@@ -173,7 +178,7 @@ async def done(client, code, fields=None, body=b""):
 
 @contextlib.asynccontextmanager
 async def two_teams(directory, **changes):
-    """A broker with users that also serves gRPC, and both teams at work."""
+    """Yield `Teams` for a broker with access control and gRPC enabled."""
     credentials = make_credentials("root")
     path = directory / "credentials.toml"
     write_credentials(path, credentials)
@@ -191,7 +196,7 @@ async def two_teams(directory, **changes):
 
 
 def fields_of(code, names, places):
-    """All fields that any request has, with these names."""
+    """Return the header fields of all request types combined, using the given names."""
     numbers = {
         "queueId": 0, "e": 0, "queueOffset": 0, "commitOffset": 0, "maxMsgNums": 32, "maxNum": 32,
         "sysFlag": 4, "subscription": "*", "delayLevel": 0, "invisibleTime": 10_000, "pollTime": 0,
@@ -206,7 +211,7 @@ def fields_of(code, names, places):
     answered = "REPLY_TO_CLIENT\x01hidden-client\x02CORRELATION_ID\x011\x02"
     fields = {**numbers, **places, "properties": answered, "i": answered}
     if code in (Code.ACK_MESSAGE, Code.CHANGE_MESSAGE_INVISIBLETIME, Code.BURY_POPPED):
-        fields["offset"] = 0  # in the queue
+        fields["offset"] = 0  # a queue offset for these requests
     if code in (Code.SEND_REPLY_MESSAGE, Code.SEND_REPLY_MESSAGE_V2):
         names = {**names, "topic": "DefaultCluster_REPLY_TOPIC"}
     for kind, wanted in (("topic", TOPIC_FIELDS), ("group", GROUP_FIELDS), ("user", USER_FIELDS)):
@@ -218,7 +223,7 @@ def fields_of(code, names, places):
 
 
 def body_of(code, names, places):
-    """The body of a request, with these names."""
+    """Return the body for a request code, using the given names."""
     topic, group, user = (names.get(kind, "") for kind in ("topic", "group", "user"))
     queue = MessageQueue(topic, "broker-a", 0)
     subscription = {"topic": topic, "subString": "*", "expressionType": "TAG", "subVersion": 9}
@@ -260,23 +265,23 @@ def body_of(code, names, places):
 
 
 def leaks(answer, *, said):
-    """What an answer tells of the other team that the call did not say itself."""
+    """Return the other team's strings that occur in the response but not in the request."""
     return [word for word in (*HIDDEN, *THEIRS) if word not in said and word in answer]
 
 
 def may_succeed(method):
-    """Whether a request is for everybody, or shows what he may see."""
+    """Return whether a request is open to any user or filters its result by permission."""
     texts = [touch.text for touch in method.needs]
     return method.needs == (ANYBODY,) or any("the user may see" in text for text in texts)
 
 
 async def walk_requests(teams, answers, variants=tuple(VARIANTS)):
-    """Makes each request as Ben in each variant; returns what should not have come of it.
+    """Send every request as Ben in each variant and return the isolation violations.
 
     Args:
-        teams: At work.
-        answers: The methods that answer requests, by code.
-        variants: Which ones, by name.
+        teams: The populated broker.
+        answers: Request handlers by request code.
+        variants: Keys of `VARIANTS` to try.
     """
     faults = []
     for code, method in sorted(answers.items()):
@@ -284,7 +289,7 @@ async def walk_requests(teams, answers, variants=tuple(VARIANTS)):
             continue
         for variant in variants:
             names = VARIANTS[variant]
-            if teams.broker.store.topic("bills") is None:  # he has deleted it
+            if teams.broker.store.topic("bills") is None:  # deleted by an earlier request
                 await teams.ben.create_topic("bills", queues=1)
             fields = fields_of(code, names, teams.places)
             body = body_of(code, names, teams.places)
@@ -305,7 +310,7 @@ async def walk_requests(teams, answers, variants=tuple(VARIANTS)):
 
 
 def _text(body):
-    """A body as letters, also where it is compressed."""
+    """Return a body as text, followed by its decompressed form if it is compressed."""
     with contextlib.suppress(zlib.error):
         body = body + zlib.decompress(body)
     return bytes(body).decode("latin-1")
@@ -315,7 +320,7 @@ def _text(body):
 
 
 def call_of(method, names, places):
-    """A call's request with these names wherever it has room for one."""
+    """Return a gRPC request with the given names in every resource field."""
     request = getattr(pb, f"{method}Request")()
     _fill(request, names, places, depth=0)
     return request
@@ -332,7 +337,7 @@ def _fill(message, names, places, depth):
         if field.message_type is not None and field.message_type.name == "Resource":
             name = names.get("group" if field.name == "group" else "topic", "")
             target = getattr(message, field.name)
-            if hasattr(target, "add"):  # there may be several
+            if hasattr(target, "add"):  # repeated field
                 target.add(name=name)
             else:
                 target.name = name
@@ -352,7 +357,7 @@ _INNER = ("messages", "entries", "message_queue", "system_properties")
 
 
 async def walk_calls(teams, client, methods):
-    """Makes each call as Ben in each variant; returns what should not have come of it."""
+    """Make every gRPC call as Ben in each variant and return the isolation violations."""
     faults = []
     for method in methods:
         for variant, names in VARIANTS.items():

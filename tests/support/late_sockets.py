@@ -1,8 +1,8 @@
-"""A pytest plugin: now and then an event loop learns late that a socket is ready.
+"""pytest plugin that randomly delays socket readiness events.
 
-`make test-late-sockets SEED=1`. Connections, bytes and the results of threads overtake each other
-as they may on a busy machine, but much more often. A test that fails here counts on an order that
-nothing ensures, or has found a race in the product. Programs that a test starts are not delayed.
+Run it with `make test-late-sockets SEED=1`. Connections, data and thread results are reordered as
+on a busy machine, but much more often. A test that fails either relies on an order that is not
+guaranteed or has found a race in the product. Subprocesses are not affected.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pytest
 
 SEED = int(os.environ.get("SEED", "1"))
 DELAY_MAX_S = 0.08  # below the shortest election timeout of the tests
-FIRST_CHANCE = 0.5  # of a delay, for the first event of a socket
+FIRST_CHANCE = 0.5  # probability of delaying a socket's first event
 LATER_CHANCE = 0.01
 _POLL_S = 0.001
 
@@ -39,7 +39,7 @@ def _select_late(self: selectors.BaseSelector, timeout: float | None = None) -> 
 
 
 def _is_due(due: dict[int, float], descriptor: int, now: float) -> bool:
-    """Draws a delay for an event that is seen for the first time; 0 in `due` says: none is."""
+    """Return whether an event is due, drawing a delay if it is new (0 or absent in `due`)."""
     if not due.get(descriptor):
         chance = LATER_CHANCE if descriptor in due else FIRST_CHANCE
         due[descriptor] = now + _random.uniform(0, DELAY_MAX_S) * (_random.random() < chance)
@@ -50,12 +50,12 @@ def _is_due(due: dict[int, float], descriptor: int, now: float) -> bool:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Gives each test the same draws, whichever tests ran before it."""
+    """Seed the delays per test, so that they do not depend on test order."""
     _random.seed(f"{SEED} {item.nodeid}")
     is_prompt = item.get_closest_marker("counts_turns") is not None
     selectors.DefaultSelector.select = _select if is_prompt else _select_late
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Says how to make the same draws again."""
+    """Print the seed needed to reproduce the run."""
     terminalreporter.write_line(f"late sockets: SEED={SEED}")

@@ -1,7 +1,6 @@
-"""Time as an event loop has it: what it is kept from running does not count.
+"""Clocks that exclude the time during which the event loop or process was stalled.
 
-For limits on how long something takes whose servers run on the same loop: on a busy machine all of
-them stand still together.
+Use them for time limits when the servers run on the test's loop and stall together with it.
 """
 
 import asyncio
@@ -12,7 +11,7 @@ _STEP_S = 0.01
 
 
 class LoopTime:
-    """Counts the steps that the loop made in time."""
+    """Clock that counts completed 10 ms sleeps."""
 
     def __init__(self):
         self._steps = 0
@@ -32,7 +31,7 @@ class LoopTime:
 
 @contextlib.contextmanager
 def running_time():
-    """As `loop_time`, of this process: for servers beside it, and for tests without a loop."""
+    """Yield a thread-driven `LoopTime`, for external servers and synchronous tests."""
     clock, over = LoopTime(), threading.Event()
 
     def run():
@@ -50,7 +49,7 @@ def running_time():
 
 @contextlib.asynccontextmanager
 async def loop_time():
-    """Yields a clock that begins at 0."""
+    """Yield a `LoopTime` that starts at 0."""
     clock = LoopTime()
     task = asyncio.create_task(clock.run())
     try:

@@ -1,4 +1,4 @@
-"""A state machine fed with commands, without a log."""
+"""The broker state machine, driven directly with commands and no log."""
 
 from typing import NamedTuple
 
@@ -15,7 +15,7 @@ class LogEntry(NamedTuple):
 
 
 class Machine:
-    """Applies commands one after the other; `reopen` is what a killed process sees."""
+    """Wrapper that applies commands in order. `reopen` simulates a restart after a crash."""
 
     def __init__(self, path, level=NEWEST):
         self.path = path

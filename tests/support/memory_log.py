@@ -1,4 +1,4 @@
-"""A log in memory for tests of the Raft layer: durability and room are the test's to decide."""
+"""In-memory log for Raft tests, with test-controlled durability and free space."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class MemoryLog:
         self.durable_index = min(self.durable_index, index - 1)
 
     def drop_before(self, index: int) -> None:
-        """What retention does; at least one entry stays."""
+        """Drop entries before `index`, as retention does. Keep at least one entry."""
         index = min(index, self.last_index)
         dropped = self.entries[: max(0, index - self.first_index)]
         self.offset_min += sum(len(item.record) for item in dropped)
@@ -119,7 +119,7 @@ class MemoryLog:
         self.first_index += len(dropped)
 
     def reset_to(self, record: bytes, offset: int) -> None:
-        """What the installation of a snapshot does."""
+        """Replace the log, as a snapshot installation does."""
         self.entries = self.decode_records(memoryview(record))
         self.first_index = self.durable_index = self.entries[0].index
         self.offset_min = offset
@@ -138,7 +138,7 @@ class MemoryLog:
         self._failure.append(callback)
 
     def unsubscribe(self) -> None:
-        """Before a restart of the node over the same log."""
+        """Remove all callbacks. Call before restarting a node on the same log."""
         self._durable.clear()
         self._failure.clear()
 
@@ -154,7 +154,7 @@ class MemoryLog:
         self.request_sync()
 
     def sync(self, index: int | None = None) -> None:
-        """Makes entries durable up to `index`, or all."""
+        """Make entries durable up to `index` (default: all)."""
         durable = min(self.last_index, self.last_index if index is None else index)
         if durable > self.durable_index:
             self.durable_index = durable
@@ -162,11 +162,11 @@ class MemoryLog:
                 callback(durable)
 
     def lose_unsynced(self) -> None:
-        """What a power cut does."""
+        """Simulate a power loss by dropping the unsynced entries."""
         del self.entries[self.durable_index - self.first_index + 1 :]
 
     def lose_last(self, count: int) -> None:
-        """What a power cut does to entries that were confirmed from the page cache."""
+        """Simulate a power loss that drops entries acknowledged from the page cache."""
         del self.entries[-count:]
         self.durable_index = self.last_index
 
@@ -176,7 +176,7 @@ class MemoryLog:
 
 
 class ListMachine:
-    """A state machine that remembers what was applied."""
+    """State machine that records the applied entries."""
 
     def __init__(self) -> None:
         self.applied_index = 0
@@ -184,7 +184,7 @@ class ListMachine:
         self.full = False
 
     def forget(self, index: int) -> None:
-        """Goes back to a state in which nothing from that entry on was applied."""
+        """Roll back the entry at `index` and all later entries."""
         self.applied = [item for item in self.applied if item[0] < index]
         self.applied_index = min(self.applied_index, index - 1)
 

@@ -1,4 +1,4 @@
-"""Snapshots of a `ListMachine` over a `MemoryLog`: what retention and installation need."""
+"""In-memory snapshots of a `ListMachine`, for retention and installation tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.memory_log import ListMachine, MemoryLog
 
 
 class MemorySnapshots:
-    """One replica's snapshots; they survive a crash as its log does."""
+    """Snapshots of one replica. Like its log, they survive a simulated crash."""
 
     def __init__(self, log: MemoryLog, machine: ListMachine, filler_bytes: int = 3_000_000) -> None:
         self.log = log
@@ -28,7 +28,7 @@ class MemorySnapshots:
         self.install_delay_s = 0.01
 
     def take(self, keep: int = 0) -> None:
-        """Takes a snapshot and drops what it makes dispensable but for `keep` entries."""
+        """Take a snapshot and drop the log entries it covers, except for the last `keep`."""
         index = self.machine.applied_index
         if self.catch_up_index > self.log.last_index or not index:
             return

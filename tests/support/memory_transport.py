@@ -12,10 +12,10 @@ from dledger.raft.messages import MessageDecoder, decode_message, encode_message
 
 
 class MemoryNetwork:
-    """Links between in-memory transports: ordered like TCP, cut and healed at will.
+    """Ordered, TCP-like links between in-memory transports that tests can cut and heal.
 
-    A message is delivered by `loop.call_later`, so a virtual clock under the loop is enough to
-    make a run deterministic. A cut link loses what is under way and closes the connection.
+    Messages are delivered by loop timers, so a virtual clock makes a run deterministic. Cutting a
+    link drops its in-flight messages; healing it closes and reopens the connection.
     """
 
     def __init__(self, delay: Callable[[str, str], float] | None = None) -> None:
@@ -28,12 +28,12 @@ class MemoryNetwork:
         self.dropped = 0
 
     def join(self, transport: MemoryTransport) -> None:
-        """Adds a started transport and connects it in both directions."""
+        """Add a started transport and connect it in both directions."""
         self._nodes[transport.replica_id] = transport
         self.link(transport)
 
     def link(self, transport: MemoryTransport) -> None:
-        """Connects a transport with those that know it and that it knows, and no others."""
+        """Connect a transport to the peers that accept it and disconnect it from the rest."""
         for other in list(self._nodes.values()):
             if other is transport:
                 continue
@@ -45,7 +45,7 @@ class MemoryNetwork:
                     self._disconnect(one, two.replica_id, reset=False)
 
     def _may_talk(self, one: MemoryTransport, two: MemoryTransport) -> bool:
-        """Does what a hello and its answer do."""
+        """Simulate the handshake and return whether both sides accept it."""
         if not one.expects(two) or one.receiver is None or two.receiver is None:
             return False
         try:
@@ -60,7 +60,7 @@ class MemoryNetwork:
         return True
 
     def leave(self, transport: MemoryTransport, *, reset: bool = True) -> None:
-        """Removes a transport; the others see its connections close."""
+        """Remove a transport and close the peers' connections to it."""
         self._nodes.pop(transport.replica_id, None)
         for other in list(self._nodes.values()):
             self._disconnect(other, transport.replica_id, reset=reset)
@@ -68,19 +68,19 @@ class MemoryNetwork:
             self._links.discard((transport.replica_id, other.replica_id))
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Loses everything sent in this direction from now on, and what is under way. Silent."""
+        """Silently drop all in-flight and future messages in one direction."""
         self._cut.add((sender, receiver))
         self._bump(sender, receiver)
 
     def isolate(self, replica_id: str) -> None:
-        """Cuts a replica off in both directions."""
+        """Cut all links of a replica in both directions."""
         for other in self._nodes:
             if other != replica_id:
                 self.cut(replica_id, other)
                 self.cut(other, replica_id)
 
     def heal(self) -> None:
-        """Restores every link; connections that lost messages are made anew."""
+        """Restore all cut links and reopen their connections."""
         broken, self._cut = self._cut, set()
         for sender, receiver in sorted(broken):
             node = self._nodes.get(sender)
@@ -90,7 +90,7 @@ class MemoryNetwork:
                 self._connect(node, other)
 
     def transmit(self, sender: str, receiver: str, message: dict[str, Any]) -> bool:
-        """Puts a message on its way."""
+        """Schedule delivery of a message. Return False if there is no connection."""
         if (sender, receiver) not in self._links:
             return False
         if (sender, receiver) in self._cut:
@@ -138,18 +138,18 @@ class MemoryTransport:
         self.receiver: TransportReceiver | None = None
 
     async def start(self, receiver: TransportReceiver, peers: Mapping[str, PeerPlace]) -> None:
-        """Joins the network."""
+        """Join the network."""
         self.receiver = receiver
         self._peers = dict(peers)
         self._network.join(self)
 
     def set_peers(self, peers: Mapping[str, PeerPlace]) -> None:
-        """Talks to these from now on, and to no others."""
+        """Replace the set of peers."""
         self._peers = dict(peers)
         self._network.link(self)
 
     def expects(self, other: MemoryTransport) -> bool:
-        """Whether another transport belongs to a peer, in the life that is expected of it."""
+        """Return whether `other` is a known peer with the expected incarnation."""
         place = self._peers.get(other.replica_id)
         found = other.receiver
         return (
@@ -159,40 +159,40 @@ class MemoryTransport:
         )
 
     def refused(self, peer_id: str, error: DLedgerError) -> None:
-        """Reports what a peer says of this replica."""
+        """Report that a peer rejected this replica."""
         if self.receiver is not None:
             self.receiver.on_refused(peer_id, error)
 
     async def stop(self) -> None:
-        """Leaves the network."""
+        """Leave the network."""
         self.crash()
 
     def crash(self) -> None:
-        """Leaves the network at once, as a killed process does."""
+        """Leave the network immediately, like a killed process."""
         self.receiver = None
         self._network.leave(self)
 
     def send(self, peer_id: str, message: dict[str, Any]) -> bool:
-        """Sends a message; False if the peer is not there."""
+        """Send a message. Return False if the peer is not connected."""
         return self.receiver is not None and self._network.transmit(
             self.replica_id, peer_id, message
         )
 
     def buffered_bytes(self, peer_id: str) -> int:
-        """Always 0: the network takes everything."""
+        """Return 0: this network has no backpressure."""
         return 0
 
     def deliver(self, peer_id: str, message: dict[str, Any]) -> None:
-        """Hands a message to the node."""
+        """Deliver a message to the node."""
         if self.receiver is not None:
             self.receiver.on_message(peer_id, message)
 
     def up(self, peer_id: str) -> None:
-        """Reports a connection."""
+        """Report a new connection."""
         if self.receiver is not None:
             self.receiver.on_peer_up(peer_id)
 
     def down(self, peer_id: str, *, reset: bool) -> None:
-        """Reports a lost connection."""
+        """Report a lost connection."""
         if self.receiver is not None:
             self.receiver.on_peer_down(peer_id, reset=reset)

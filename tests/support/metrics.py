@@ -1,4 +1,4 @@
-"""What a server answers at its port for metrics."""
+"""HTTP helpers for a server's metrics port."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ async def http(port, request=b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"):
 
 
 async def scrape(port, path="/metrics"):
-    """Returns all samples by name and labels."""
+    """Return all samples, keyed by name and labels."""
     head, body = await http(port, f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
     assert head.startswith("HTTP/1.1 200 OK")
     assert f"Content-Length: {len(body.encode())}" in head

@@ -1,7 +1,7 @@
-"""A pytest plugin: many more examples for every property, and others each time.
+"""pytest plugin that runs property tests with many more, randomized examples.
 
-`make test-properties TIMES=50`. Faults that need thousands of examples show here. What is found is
-printed; it belongs into the test as an `@example`, so that every run tries it.
+Run it with `make test-properties TIMES=50` to find bugs that need thousands of examples. Add each
+failing example to its test as an `@example`, so that every run covers it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def _set_up_more(self: settings, parent: settings | None = None, **values: Any) 
 
 
 def pytest_configure() -> None:
-    """Comes before the tests are imported, which have settings of their own."""
+    """Load the profile and patch `settings` before the test modules create their own."""
     settings.register_profile(
         "more",
         settings.get_profile("default"),

@@ -1,4 +1,4 @@
-"""One replica fed with hand-written messages: the stock library and our engine side by side."""
+"""Single replicas driven by scripted messages, to compare stock pysyncobj with our engine."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Message = dict[str, Any]
 
 
 def group_of(*ids: str) -> Configuration:
-    """The configuration a group of these replicas begins with."""
+    """Return the bootstrap configuration for a group of these replicas."""
     members = [
         Member(id=name, number=number, raft_address=f"127.0.0.1:{number + 1}")
         for number, name in enumerate(sorted(ids))
@@ -42,7 +42,7 @@ class _Recorder(Transport):  # type: ignore[misc]
 
 
 class StockReplica:
-    """pysyncobj as it comes, with its own journal in memory."""
+    """Unmodified pysyncobj with its in-memory journal."""
 
     def __init__(self, peers: Sequence[str] = ("b", "c")) -> None:
         self.clock = ManualClock()
@@ -135,11 +135,11 @@ class StockReplica:
 
 
 class OurReplica:
-    """Our engine over a log in memory that is durable when the test says so."""
+    """Our engine on an in-memory log whose syncs the test controls."""
 
     def __init__(self, peers: Sequence[str] = ("b", "c"), applied_index: int = 0) -> None:
         self.clock = ManualClock()
-        self.electors = peers[: (len(peers) + 1) // 2]  # with this one, just a majority
+        self.electors = peers[: (len(peers) + 1) // 2]  # with this replica, a bare majority
         self.memory_log = MemoryLog(None)
         self.machine = ListMachine()
         self.sent: list[tuple[str, Message]] = []
@@ -155,7 +155,7 @@ class OurReplica:
             self.engine.peer_up(peer)
         self.sync()
 
-    # host
+    # Callbacks from the engine.
     def send(self, peer_id: str, message: Message) -> bool:
         self.sent.append((peer_id, message))
         return True
@@ -177,7 +177,7 @@ class OurReplica:
         pass
 
     def wake_within(self, delay_s: float) -> None:
-        """Nothing: tests tick themselves."""
+        """Do nothing: tests call `tick` explicitly."""
 
     def awaits_followers(self) -> bool:
         return False
@@ -194,7 +194,7 @@ class OurReplica:
     def install_snapshot(self, writer: Any, record: bytes, done: Any) -> None:
         raise AssertionError("not to be installed")
 
-    # test
+    # Helpers for tests.
     def sync(self) -> None:
         self.memory_log.sync()
         self.engine.durable_changed()

@@ -1,4 +1,4 @@
-"""One queue of a state machine without a log: what a leader reads when it chooses for a pop."""
+"""A single queue without a log, for testing how the leader selects messages for a pop."""
 
 from struct import Struct
 
@@ -14,7 +14,7 @@ UNIT = Struct(">qiq")
 
 
 class PopQueue:
-    """Queue 0 of topic `t` and a group. The tag hash of message n is n % 3."""
+    """Queue 0 of topic `t` with one consumer group. The tag hash of message n is n % 3."""
 
     group = "g"
 
@@ -50,7 +50,7 @@ class PopQueue:
         return view.choose(now_ms, count_max=count_max, bytes_max=bytes_max)
 
     def give_out(self, choice, now_ms=0, *, invisible_ms=100, attempt_id=""):
-        """Applies a choice; returns the run's name."""
+        """Apply a selection and return its `RunKey`."""
         command = PopMessages(self.group, now_ms, invisible_ms, attempt_id, [choice.part])
         (popped,) = self.machine.apply(command)
         assert popped.accepted == (True,)

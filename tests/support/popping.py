@@ -1,4 +1,4 @@
-"""Pops, acknowledgements and changes as raw requests to one broker."""
+"""Raw pop, ack and change-invisible-time requests to one broker."""
 
 from dledger.codes import RequestCode
 from dledger.message import ReceiptHandle, decode_start_offsets, iter_stored, retry_mark
@@ -13,7 +13,7 @@ from dledger.remoting.pop_headers import (
 
 
 class Popper:
-    """One consumer of a group, as clients on other languages would be."""
+    """Pop consumer that behaves like the clients for other languages."""
 
     def __init__(self, client, topic, group="g", broker_name="broker-a"):
         self.client = client
@@ -36,13 +36,13 @@ class Popper:
         )
 
     async def pop(self, **more):
-        """Returns (message, handle) of what was popped."""
+        """Pop messages and return (message, handle) pairs."""
         answer = await self.ask(**more)
         assert answer.code in (0, 210), (answer.code, answer.remark)
         return self.read(answer)
 
     def read(self, answer):
-        """Makes handles as a client does."""
+        """Decode a pop response and build the receipt handles as a client does."""
         if answer.code != 0:
             return []
         header = answer.header(PopMessageResponse)
@@ -74,7 +74,7 @@ class Popper:
         return (await self.client.call(RequestCode.ACK_MESSAGE, header)).code
 
     async def change(self, handle, invisible_ms):
-        """Returns the new handle, None for a stale one."""
+        """Change the invisible time. Return the new handle, or None if `handle` is stale."""
         header = ChangeInvisibleTimeHeader(
             consumer_group=self.group,
             topic=self.topic,

@@ -1,4 +1,4 @@
-"""Ports for servers that a test starts later: nobody else is given them in the meantime."""
+"""Port reservations for servers that a test starts later."""
 
 import os
 import socket
@@ -6,27 +6,27 @@ from collections import deque
 from itertools import count as numbers
 
 HOST = "127.0.0.1"
-# Below the ports that Linux gives to outgoing connections.
+# Below Linux's ephemeral port range.
 FIRST, END = 10_000, 32_000
-_KEPT = 400  # sockets that stay open in one process; a test needs far fewer at a time
+_KEPT = 400  # maximum reservations per process; a test needs far fewer
 
 _held: deque[socket.socket] = deque()
-# Processes that run side by side begin far from each other.
+# Concurrent processes start at widely separated ports.
 _places = (FIRST + (os.getpid() * 997 + step) % (END - FIRST) for step in numbers())
 
 
 def free_port():
-    """Returns a port that a server of ours can listen on, whenever it starts."""
+    """Reserve and return a port on which a dledger server can listen later."""
     return free_port_base(1)
 
 
 def free_ports(count, host=HOST):
-    """Returns so many of them."""
+    """Reserve and return `count` ports."""
     return [free_port_base(1, host) for _ in range(count)]
 
 
 def free_port_base(count, host=HOST):
-    """Returns the first of so many such ports in a row."""
+    """Reserve `count` consecutive ports and return the first."""
     while True:
         base = next(_places)
         if base + count > END:
@@ -48,7 +48,7 @@ def free_port_base(count, host=HOST):
 
 
 def _hold(host, port):
-    """Binds it. Only who says SO_REUSEADDR, as servers do and other tests here do not, may too."""
+    """Bind a port so that servers (with SO_REUSEADDR) can bind it, but other tests cannot."""
     held = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     try:
         held.bind((host, port))

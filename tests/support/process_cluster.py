@@ -1,4 +1,4 @@
-"""Waiting for real clusters, for tests on processes."""
+"""Helpers for tests that run a cluster as separate processes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cli.cluster.status import ClusterStatus
 
 
 def whole(status: ClusterStatus) -> bool:
-    """All replicas answer, one leads, and all have applied the same."""
+    """Return whether there is a leader and all replicas respond with one applied index."""
     [group] = status.groups
     return group.leader is not None and (
         len({(replica.applied_index, replica.answers) for replica in group.replicas}) == 1
@@ -16,29 +16,29 @@ def whole(status: ClusterStatus) -> bool:
 
 
 def wait_leader(cluster: LocalCluster, timeout_s: float = 30) -> str:
-    """Returns the id of the replica that serves as leader."""
+    """Wait for a serving leader and return its id."""
     leader = cluster.wait(lambda status: status.is_serving, timeout_s).groups[0].leader
     assert leader is not None
     return leader
 
 
 def registered(cluster: LocalCluster, group: str = "broker-a") -> dict[int, str]:
-    """Returns the replicas of a group that the nameserver knows, by broker id."""
+    """Return a broker group's addresses registered at the nameserver, by broker id."""
     return (cluster_addresses(cluster.nameserver, timeout_s=20) or {}).get(group, {})
 
 
 def address_of(cluster: LocalCluster, replica_id: str) -> str:
-    """Returns where clients reach a replica."""
+    """Return the client address of a replica."""
     return next(place.address for _, place in cluster.layout.replicas() if place.id == replica_id)
 
 
 def raft_address_of(cluster: LocalCluster, replica_id: str) -> str:
-    """Returns where the peers reach a replica."""
+    """Return the Raft address of a replica."""
     return next(
         place.raft_address for _, place in cluster.layout.replicas() if place.id == replica_id
     )
 
 
 def followers(cluster: LocalCluster, leader: str) -> list[str]:
-    """Returns the ids of the other replicas."""
+    """Return the ids of all replicas except `leader`."""
     return [place.id for _, place in cluster.layout.replicas() if place.id != leader]

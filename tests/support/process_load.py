@@ -1,4 +1,4 @@
-"""A producer that never pauses, and the check of what it was promised, for tests on processes."""
+"""Continuous producer load and verification of its results, for multi-process tests."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from tests.support.waiting import wait_until
 
 
 class Load:
-    """Numbered messages to one queue, in order, from a thread, until told to stop.
+    """Background thread that sends numbered messages to one queue in order until stopped.
 
     Attributes:
-        acknowledged: The number of each message that is stored, and when that was known.
-        uncertain: Numbers of which an attempt, or the whole send, had an unknown outcome.
-        refused: Numbers that were certainly not stored, with the error.
+        acknowledged: Time of the acknowledgement, by message number.
+        uncertain: Numbers for which an attempt or the whole send had an unknown outcome.
+        refused: Errors of the messages that were definitely not stored, by number.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class Load:
             raise self._failure
 
     def wait_acknowledged(self, more: int, timeout_s: float = 30) -> float:
-        """Waits for so many messages sent from now on; returns how long the first one took."""
+        """Wait until `more` new messages are acknowledged; return the time to the first ack."""
         began, first = time.monotonic(), self.sent
 
         def count() -> int:
@@ -85,12 +85,12 @@ class Load:
         return min(times) - began
 
     def longest_gap_s(self) -> float:
-        """Returns the longest time without an acknowledgement between two of them."""
+        """Return the longest interval between consecutive acknowledgements."""
         times = sorted(self.acknowledged.values())
         return max(after - before for before, after in itertools.pairwise(times))
 
     def longest_wait_s(self) -> float:
-        """As `longest_gap_s`, without the time for which the machine kept this process waiting."""
+        """Return `longest_gap_s`, excluding the time for which this process was stalled."""
         return max(after - before for before, after in itertools.pairwise(self._running_s))
 
     def _run(self) -> None:
@@ -128,7 +128,7 @@ class Load:
         except DLedgerError as error:
             if error.definite:
                 self.refused[number] = error
-                await asyncio.sleep(0.05)  # a refusing cluster is not asked without pause
+                await asyncio.sleep(0.05)  # back off while the cluster rejects sends
             else:
                 self.uncertain.add(number)
         else:
@@ -140,10 +140,10 @@ class Load:
             room.release()
 
     def check(self) -> None:
-        """Reads the whole queue back and compares.
+        """Read the whole queue and compare it with the send results.
 
-        Nothing acknowledged is missing, nothing refused is there, the order is kept, and no message
-        is there twice, whatever became of its attempts.
+        Assert that every acknowledged message is present, no rejected message is present, the order
+        is preserved, and there are no duplicates, even after retries.
         """
         found = asyncio.run(read_numbers(self._nameserver, self.queue))
         copies = Counter(found)
@@ -157,7 +157,7 @@ class Load:
 
 
 async def read_numbers(nameserver: str, queue: MessageQueue) -> list[int]:
-    """Returns the numbers at the beginning of all bodies of a queue, up to its end as of now."""
+    """Return the number that starts each message body, up to the queue's current end."""
     numbers: list[int] = []
     async with AsyncPullConsumer("check", nameserver=nameserver) as consumer:
         end = await consumer.offset_max(queue)
@@ -173,7 +173,7 @@ async def read_numbers(nameserver: str, queue: MessageQueue) -> list[int]:
 
 
 def rss_bytes(pid: int) -> int:
-    """Returns the resident memory of a process."""
+    """Return the resident memory of a process."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
@@ -181,7 +181,7 @@ def rss_bytes(pid: int) -> int:
 
 
 class MemoryWatch:
-    """Notes the largest resident memory of a process, from a thread."""
+    """Background thread that records the peak resident memory of a process."""
 
     def __init__(self, pid: int, pause_s: float = 0.1) -> None:
         self.first = rss_bytes(pid)

@@ -1,4 +1,4 @@
-"""Programs of users, each in a process of its own beside a cluster."""
+"""Helpers that run user programs in subprocesses."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def wait(pids):
 def run_program(
     cluster: LocalCluster, topic: str, program: str, *, queue_count: int = 4, first: str = ""
 ) -> list[Any]:
-    """Runs a program after `PREFACE`, with a topic of its own; returns what it told."""
+    """Create a topic, run a program against it, and return the values it passed to `tell`."""
     cluster.create_topic(topic, queue_count=queue_count)
     return run_alone(program, cluster.nameserver, topic, first=first)
 
 
 def run_alone(program: str, *arguments: str, first: str = "") -> list[Any]:
-    """Runs a program after `PREFACE`, and `first` before that; returns what it told."""
+    """Run `first`, `PREFACE` and `program`, and return the values passed to `tell`."""
     done = subprocess.run(
         [sys.executable, "-c", first + PREFACE + program, *arguments],
         capture_output=True,
@@ -63,6 +63,6 @@ def run_alone(program: str, *arguments: str, first: str = "") -> list[Any]:
 
 
 def stored(cluster: LocalCluster, topic: str) -> int:
-    """Returns how many messages a topic holds."""
+    """Return the number of messages written to a topic."""
     with Admin(nameserver=cluster.nameserver) as admin:
         return sum(queue.offset_max for queue in admin.bounds(topic))

@@ -1,4 +1,4 @@
-"""A Raft group in one process on virtual time, with faults to order."""
+"""In-process Raft group on virtual time, with fault injection."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.virtual_loop import LoopClock
 
 
 class PausableNode(RaftNode):
-    """One whose process can be stopped: what it had to do meanwhile it does when it goes on."""
+    """Node that queues its events while paused and handles them on resume."""
 
     held: list[Callable[[], object]] | None = None
 
@@ -53,7 +53,7 @@ for _name in (
 
 
 class RaftGroup:
-    """Replicas named r0, r1, …; each with a log and a machine that survive a crash."""
+    """Replicas r0, r1, ..., each with a log and a state machine that survive a crash."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class RaftGroup:
         self.nodes: dict[str, PausableNode] = {}
         self.transports: dict[str, MemoryTransport] = {}
         self.fatal: dict[str, BaseException] = {}
-        self.joining: dict[str, Configuration] = {}  # what those that were added were told
+        self.joining: dict[str, Configuration] = {}  # bootstrap configuration of added replicas
 
     async def start(self, ids: Sequence[str] | None = None) -> None:
         for replica in ids or self.ids:
@@ -114,14 +114,14 @@ class RaftGroup:
         return member.incarnation
 
     def prepare(self, replica: str, configuration: Configuration) -> None:
-        """Makes an empty replica that joins the group as its configuration says."""
+        """Create an empty replica that will join with the given configuration."""
         self.joining[replica] = configuration
         if replica not in self.ids:
             self.ids.append(replica)
         self.wipe(replica)
 
     def wipe(self, replica: str) -> None:
-        """Everything that a replica had stored is gone."""
+        """Discard all stored data of a replica."""
         log, machine = MemoryLog(self.sync_delay_s), ListMachine()
         self.logs[replica], self.machines[replica] = log, machine
         if self.with_snapshots:
@@ -135,7 +135,7 @@ class RaftGroup:
             self.logs[replica].lose_unsynced()
 
     def pause(self, *replicas: str) -> None:
-        """Stops processes, as SIGSTOP or a machine without time for them does."""
+        """Pause replicas, as SIGSTOP or CPU starvation would."""
         for replica in replicas:
             self.nodes[replica].held = []
 
@@ -167,12 +167,12 @@ class RaftGroup:
         return leader
 
     async def put(self, body: bytes, timeout_s: float = 20.0) -> object:
-        """Proposes until it is certain that it was committed (at least once)."""
+        """Propose a command, retrying until it is known to be committed at least once."""
         deadline = self.loop.time() + timeout_s
         while True:
             leader = await self.serving_leader(timeout_s)
             try:
-                # A crashed node answers nothing, as a killed process.
+                # A crashed node never responds, so a timeout is needed.
                 return await asyncio.wait_for(leader.submit(b"\x10" + body), 6.0)
             except (DLedgerError, TimeoutError):
                 if self.loop.time() > deadline:
@@ -180,7 +180,7 @@ class RaftGroup:
                 await asyncio.sleep(0.02)
 
     async def converged(self, timeout_s: float = 20.0) -> None:
-        """Waits until every running replica has applied the same, and checks that it is equal."""
+        """Wait until all running replicas have applied the whole log, then compare them."""
 
         def equal() -> bool:
             applied = {self.machines[replica].applied_index for replica in self.nodes}

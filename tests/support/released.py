@@ -1,4 +1,4 @@
-"""The program as it was released, from the history of this repository, beside today's."""
+"""The released version, extracted from git history, for compatibility tests."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ LocalCluster(sys.argv[1]).start_one(sys.argv[2])
 
 
 class Released:
-    """Runs the released program; both find each other's processes by the data directory."""
+    """Runner for the released version. Both versions find processes via the data directory."""
 
     def __init__(self, directory: Path) -> None:
-        """Unpacks it, or skips the test where the history is not there."""
+        """Extract the release, or skip the test if its commit is not available."""
         command = ["git", "-C", str(ROOT), "archive", COMMIT]
         try:
             done = subprocess.run(command, capture_output=True, check=False)
@@ -45,14 +45,14 @@ class Released:
             pytest.skip(f"the history has no {COMMIT}: {done.stderr.decode().strip()}")
         with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
             archive.extractall(directory, filter="data")
-        installed = directory / f"dledger_mq-{VERSION}.dist-info"  # for it to know its version
+        installed = directory / f"dledger_mq-{VERSION}.dist-info"  # for the version lookup
         installed.mkdir()
         about = f"Metadata-Version: 2.1\nName: dledger-mq\nVersion: {VERSION}\n"
         (installed / "METADATA").write_text(about)
         self._environment = {**os.environ, "PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
     def run(self, program: str, *arguments: object) -> None:
-        """Runs a program that knows only what was released."""
+        """Run a Python program against the released packages."""
         subprocess.run(
             [sys.executable, "-c", program, *map(str, arguments)],
             env=self._environment,
@@ -61,10 +61,10 @@ class Released:
         )
 
     def create(self, directory: Path, port_base: int, settings: dict[str, Any]) -> LocalCluster:
-        """Sets a cluster up, as `dledger up` does; returns it when it serves."""
+        """Create a cluster as `dledger up` does and return it once it is serving."""
         self.run(CREATE, directory, port_base, json.dumps(settings))
         return LocalCluster(directory)
 
     def start(self, cluster: LocalCluster, name: str) -> None:
-        """Starts one process of a cluster."""
+        """Start one process of a cluster."""
         self.run(START, cluster.directory, name)

@@ -1,4 +1,4 @@
-"""Scripted ends of remoting connections."""
+"""Scripted remoting servers and raw clients."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.waiting import DEADLINE_S
 
 
 def run(main: Callable[[], Awaitable[Any]], *, fast_loop: bool = False) -> Any:
-    """Runs a test on a loop of its own and fails it if anything went wrong in the background."""
+    """Run a test on a new event loop and fail it on any unhandled background exception."""
     problems: list[dict[str, Any]] = []
 
     async def wrapped() -> Any:
@@ -32,7 +32,7 @@ def run(main: Callable[[], Awaitable[Any]], *, fast_loop: bool = False) -> Any:
 
 
 class ScriptedHandler:
-    """Keeps every request; answers at once with `answer`, or not at all."""
+    """Handler that records requests and responds with `answer`, or never if that is None."""
 
     def __init__(self, answer: Callable[[Connection, Command], None] | None = None) -> None:
         self.answer = answer
@@ -49,7 +49,7 @@ class ScriptedHandler:
 
 
 def echo(connection: Connection, command: Command) -> None:
-    """Answers with the request's own fields and body."""
+    """Respond with the request's own fields and body."""
     connection.reply(command, 0, command.ext, body=command.body)
 
 
@@ -57,7 +57,7 @@ def echo(connection: Connection, command: Command) -> None:
 async def serving(
     handler: ScriptedHandler, **config: Any
 ) -> AsyncIterator[tuple[RemotingServer, str]]:
-    """A server on a free port, and its address."""
+    """Yield a server on a free port, and its address."""
     server = RemotingServer(handler, ServerConfig(**config))
     await server.start("127.0.0.1", 0)
     try:
@@ -67,7 +67,7 @@ async def serving(
 
 
 class RawPeer:
-    """A bare socket that writes what it is told and reads only when asked."""
+    """Raw socket that writes arbitrary bytes and reads only on `receive`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -81,7 +81,7 @@ class RawPeer:
         self.send(encode_request(code, opaque, ext, body))
 
     async def receive(self) -> Command | None:
-        """Returns the next command, or `None` at the end of the stream."""
+        """Return the next command, or `None` at EOF."""
         while (frame := self.decoder.next_frame()) is None:
             try:
                 data = await self.reader.read(1 << 18)

@@ -1,4 +1,4 @@
-"""A cluster that asks who everybody is, users with a few rights, and what the audit log says."""
+"""A cluster with access control, with helpers to create users and read the audit log."""
 
 import asyncio
 import contextlib
@@ -18,12 +18,12 @@ LOGGER = logging.getLogger("dledger.audit")
 
 
 class Rights:
-    """Manages the users of a cluster.
+    """User manager for a test cluster.
 
     Attributes:
-        nameserver: Where it is.
-        known: What clients take, by user.
-        folder: Where their credentials files are made.
+        nameserver: The nameserver address.
+        known: Client keyword arguments, by user name.
+        folder: The directory for credentials files.
         audit: The lines of the audit log.
     """
 
@@ -36,7 +36,7 @@ class Rights:
         self.known = {}
 
     def user(self, name, *rules):
-        """Makes a user with rules as `("Topic:t", "Pub")`; returns what clients take."""
+        """Create a user with rules like `("Topic:t", "Pub")`; return its client arguments."""
         secret = make_secret()
         self.manage(lambda users: users.create(name, secret))
         if rules:
@@ -81,7 +81,7 @@ class _Lines(logging.Handler):
 
 @contextlib.contextmanager
 def cluster_with_users(folder, *, replicas=3, **more):
-    """Runs such a cluster, with more settings; yields its `Rights`."""
+    """Run a cluster with access control and extra settings, and yield its user manager."""
     own, lines = make_credentials(), []
     handler = _Lines(lines)
     write_credentials(folder / "own.toml", own)

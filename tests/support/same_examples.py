@@ -1,6 +1,6 @@
-"""Properties try the same examples in every run.
+"""Hypothesis profile that generates the same examples in every run.
 
-What is found by luck belongs to `make test-properties`: a run that must pass takes no chances.
+The regular suite must be deterministic. Use `make test-properties` for a random search.
 """
 
 from hypothesis import HealthCheck, settings
@@ -8,17 +8,17 @@ from hypothesis.internal.conjecture import providers
 
 
 def use_same_examples() -> None:
-    """Unless somebody has chosen another profile; before the tests are imported."""
+    """Load the profile unless another was selected. Call before importing the tests."""
     if settings.get_current_profile_name() not in ("default", "ci"):
         return
     settings.register_profile(
         "same",
-        deadline=None,  # a machine may stand still
+        deadline=None,  # the machine may stall
         derandomize=True,
         database=None,
         print_blob=True,
         suppress_health_check=[HealthCheck.too_slow],
     )
     settings.load_profile("same")
-    # Else examples hold constants of whichever modules the process has imported by then.
+    # Otherwise examples would include constants from the modules imported so far.
     providers.is_local_module_file = lambda _path: False

@@ -1,9 +1,9 @@
-"""A broker's services over a Raft of one page: entries take a while, and leaders change.
+"""Real broker services on a minimal fake Raft with commit delays and leader changes.
 
-Everything above Raft and the disk of the log is the real code. What is proposed is committed after
-some virtual milliseconds; when the office changes hands, as many of the undecided entries survive
-as the test says. The new leader may be another replica (`fresh`), which knows only what is applied.
-For `run_virtual`.
+Everything above Raft and log storage is production code. A proposal commits after a few virtual
+milliseconds. On a leader change, the test chooses how many uncommitted entries survive. With
+`fresh`, the new leader is another replica that knows only the applied state. Use with
+`run_virtual`.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ ENTRY = {"id": "a", "address": "127.0.0.1:1", "raft_address": "127.0.0.1:2"}
 
 
 class Log:
-    """The bytes of all entries that are still there."""
+    """In-memory byte image of the retained entries."""
 
     def __init__(self):
         self.image = bytearray()
-        self.ends = [0, 0]  # by index; the first entry is Raft's own
+        self.ends = [0, 0]  # end offset by index; entry 1 is Raft's own
         self.offset_min = 0
         self.first_index = 1
 
@@ -62,7 +62,7 @@ class Log:
 
 
 class Raft:
-    """One term of one leader."""
+    """Fake Raft node of one leader."""
 
     pending_bytes = 0
     durable_index = commit_index = 0
@@ -72,7 +72,7 @@ class Raft:
         self.group = group
         self.term = term
         self.is_serving = False
-        self.is_cut_off = False  # from the others, and does not know it yet
+        self.is_cut_off = False  # partitioned, but still considers itself leader
         self.listeners = []
 
     def __repr__(self):
@@ -122,10 +122,10 @@ class Raft:
         return await future
 
     def apply_answered(self):
-        """Nothing is answered early."""
+        """Do nothing: this fake never responds before applying."""
 
     async def apply_barrier(self):
-        """There are no followers."""
+        """Return immediately: there are no followers."""
 
     async def read_barrier(self):
         await asyncio.sleep(self.group.commit_s)
@@ -136,7 +136,7 @@ class Raft:
 
 
 class ScriptedBroker:
-    """One group, seen from whoever leads it."""
+    """A broker group, represented by its current leader."""
 
     def __init__(self, directory, clock, *, commit_s=0.005, **changes):
         self.clock = clock
@@ -170,7 +170,7 @@ class ScriptedBroker:
     # --- entries --------------------------------------------------------------------------------
 
     def commit(self, index):
-        """Applies entries up to an index, as far as they are still there and not applied."""
+        """Apply the pending entries up to `index`."""
         while self.undecided and self.undecided[0][0] <= index:
             number, term, body, callback = self.undecided.pop(0)
             (result,) = self.machine.apply([LogEntry(number, term, body)])
@@ -180,7 +180,7 @@ class ScriptedBroker:
         self.leader._on_applied(effects)
 
     def change_leader(self, *, kept=0, fresh=True):
-        """Deposes the leader; the first `kept` undecided entries are the next one's as well."""
+        """Replace the leader. The first `kept` uncommitted entries survive."""
         old, undecided, self.undecided = self.raft, self.undecided, []
         old.is_serving = False
         for listener in old.listeners:
@@ -203,7 +203,7 @@ class ScriptedBroker:
             listener.on_serving(self.term)
 
     def _start(self):
-        """Puts the parts of another replica together, as its broker does."""
+        """Assemble the services of a new replica, as the broker does at startup."""
         self.leader = broker = Broker(self.config, clock=self.clock, maintenance=SimpleNamespace())
         self.replicas.append(broker)
         stores = SimpleNamespace(store=self.store, log=self.log)
@@ -217,16 +217,16 @@ class ScriptedBroker:
             port=1,
             disk_free_bytes=1 << 40,
         )
-        if self.replicas[:-1]:  # it has followed the one before
+        if self.replicas[:-1]:  # it was a follower of the previous leader
             followed = self.replicas[-2]._parts.context.group_clock
             context.group_clock.applied(followed.now_ms())
         broker._parts = broker._connect(context, self.raft, stores, SimpleNamespace())
-        broker._dispatcher._forwarder = None  # who asks a deposed leader is refused
+        broker._dispatcher._forwarder = None  # a deposed leader rejects requests
         broker._tasks.spawn(broker._parts.transactions.run(), "transactions")
 
 
 class ScriptedClient(TestClient):
-    """Requests to whoever leads, without sockets. Also the server's end of its connection."""
+    """Socketless client of the current leader that also acts as the server-side connection."""
 
     is_closing = False
     peer, peer_host, peer_port = "10.0.0.9:1", "10.0.0.9", 1

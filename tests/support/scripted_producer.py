@@ -1,4 +1,4 @@
-"""A producer against a scripted cluster."""
+"""Helpers that run a producer against a fake cluster."""
 
 from __future__ import annotations
 

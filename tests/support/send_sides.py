@@ -1,4 +1,4 @@
-"""One connection to a broker's send path, with and without the short way."""
+"""The broker's send path behind one connection, with or without the fast path."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ HOST = pack_host("10.0.0.1", 10911)
 
 
 class Raft:
-    """Commits, or does not, when told to."""
+    """Fake Raft node whose proposals the test commits or fails."""
 
     term, leader_id, is_serving, pending_bytes = 1, "r", True, 0
     is_log_full, full_replicas = False, ()
@@ -63,7 +63,7 @@ class Raft:
 
 
 class Store:
-    """A few topics; nothing is applied."""
+    """Fake store with a fixed set of topics. Entries are never applied."""
 
     level = NEWEST
     timers = SimpleNamespace(count=lambda: 0, used_bytes=lambda: 0)
@@ -116,7 +116,7 @@ class Transport(asyncio.Transport):
 
 
 class Side:
-    """A broker's send path with or without the short way, and one connection to it."""
+    """A send path, with or without the fast path, and one connection to it."""
 
     def __init__(
         self,
@@ -183,7 +183,7 @@ class Side:
         raise MessageRejectedError("not in this test")
 
     async def turn(self, data: bytes, outcome: str) -> None:
-        """Receives bytes, proposes what they brought and decides it."""
+        """Feed bytes to the connection and complete the resulting proposals with `outcome`."""
         self.raft.refuse = outcome == "refused"
         self.connection.data_received(data)
         for _ in range(4):
@@ -209,5 +209,5 @@ class Side:
 
 
 def make_intake() -> MessageIntake:
-    """It remembers what it has seen, so the more it sees, the better."""
+    """Return a message encoder. Reuse it across examples to exercise its caches."""
     return MessageIntake(cluster_name="c", store_host=HOST, new_unique_key=lambda: "NEW")

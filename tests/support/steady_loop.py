@@ -1,9 +1,9 @@
-"""Event loops whose time stands still when the machine does.
+"""Event loops whose clock stops while the machine is stalled.
 
-For tests whose servers and clients share one loop. On a machine that has stood still for seconds,
-every timer is due at once: requests that are under way are made again, leaders step down, locks and
-messages expire. None of that happens here, so a test may use short times and say exactly what
-happens. Servers in threads or processes of their own do not notice any of it.
+For tests whose servers and clients share one loop. After a stall of several seconds, an ordinary
+loop fires all timers at once: in-flight requests are retried, leaders step down, and locks and
+messages expire. These loops avoid that, so a test can use short timeouts and exact assertions.
+Servers in other threads or processes are not affected.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from unittest import mock
 
 from dledger.clock import SystemClock
 
-_TURN_S = 0.05  # what one turn's callbacks count for at most
+_TURN_S = 0.05  # maximum time counted for the callbacks of one loop iteration
 
 
 class SteadyLoop(asyncio.SelectorEventLoop):
-    """Counts the time that it waited for as planned, and little of what kept it from running."""
+    """Event loop that counts scheduled waits in full and caps all other elapsed time."""
 
     def __init__(self) -> None:
         self._wall_s = time.time() - time.monotonic()
@@ -35,11 +35,11 @@ class SteadyLoop(asyncio.SelectorEventLoop):
         return self._now + min(time.monotonic() - self._since, self._most)
 
     def wall_ms(self) -> int:
-        """The machine's time when the loop was made, and what it has counted since."""
+        """Return the wall time at loop creation plus the loop time elapsed since."""
         return int((self._wall_s + self.time()) * 1000)
 
     def count_at_most(self, seconds: float) -> None:
-        """Says for how long what follows may take."""
+        """Cap the time counted from now until the next call."""
         self._now, self._since, self._most = self.time(), time.monotonic(), seconds
 
 
@@ -58,7 +58,7 @@ class _Selector(selectors.DefaultSelector):
 
 @contextmanager
 def steady_loops() -> Iterator[None]:
-    """Makes new loops of this kind; on them, `SystemClock` goes as they do."""
+    """Make new event loops `SteadyLoop`s, and make `SystemClock` follow their time."""
     monotonic, wall_ms = SystemClock.monotonic, SystemClock.wall_ms
 
     def loop() -> SteadyLoop | None:

@@ -1,4 +1,4 @@
-"""Messages that are not consumed, each for another reason."""
+"""Test data: messages that remain unconsumed, each for a different reason."""
 
 import json
 from contextlib import ExitStack
@@ -10,7 +10,7 @@ DAY_S = 86_400
 PATIENCE_S = 60.0
 ORDER = {"order": 4711, "customer": "Ada Lovelace", "total": "59.90", "items": ["lamp", "bulb"]}
 TOPICS = ("invoices", "parcels", "shipments", "mails", "payments", "orders", "reminders")
-# The group that is stuck, by the key of its message, and words of the reason.
+# Message key -> (stuck consumer group, fragment of the reason shown).
 CAUSES = MappingProxyType(
     {
         "invoice-7": ("billing", "no member of the group is online"),
@@ -24,7 +24,7 @@ CAUSES = MappingProxyType(
 
 
 class Stuck:
-    """Keeps messages from being consumed until it is closed."""
+    """Context manager that keeps the messages stuck until it exits."""
 
     def __init__(self, nameserver):
         self._nameserver = nameserver
@@ -37,7 +37,7 @@ class Stuck:
         self._send([("invoices", "invoice-1", "")])
         with self._member("billing", "invoices") as billing:
             taken(billing)
-            taken(billing, 1.0)  # so that the first is done
+            taken(billing, 1.0)  # acknowledges the first message
         warehouse = self._join("warehouse", "parcels")
         mailer = self._join("mailer", "mails")
         refunds = self._join("refunds", "payments")
@@ -54,11 +54,11 @@ class Stuck:
                 ("reminders", "reminder-1", ""),
             ]
         )
-        taken(warehouse)  # and is never done with it
+        taken(warehouse)  # never acknowledged
         taken(mailer).nack(delay=1500, reason="the mail server does not answer")
         taken(refunds).nack(dead_letter=True, reason="the card has expired")
         for member in (mailer, refunds):
-            taken(member, 0.5)  # asking for the next one settles the last
+            taken(member, 0.5)  # the next poll completes the previous message
         taken(europe)
         taken(europe, 1.0)
         packing = self._held.enter_context(
@@ -95,7 +95,7 @@ class Stuck:
 
 
 def taken(consumer, timeout_s=PATIENCE_S):
-    """Returns a member's next message."""
+    """Return a consumer's next message."""
     message = consumer.poll(timeout_s)
     assert message is not None or timeout_s < PATIENCE_S
     return message

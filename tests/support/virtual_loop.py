@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """Runs timers in order without waiting for them. For code without sockets or threads."""
+    """Event loop that runs timers without waiting. For code without sockets or threads."""
 
     def __init__(self) -> None:
         super().__init__(_JumpingSelector(self))
@@ -48,7 +48,7 @@ class LoopClock:
 
 
 class JumpingClock(LoopClock):
-    """One whose wall time is wrong by as much as the test says."""
+    """Loop clock whose wall time is offset by `ahead_ms`."""
 
     ahead_ms = 0
 
@@ -57,7 +57,7 @@ class JumpingClock(LoopClock):
 
 
 def run_virtual(main: Coroutine[Any, Any, T]) -> T:
-    """Runs a coroutine to its end on virtual time."""
+    """Run a coroutine to completion on virtual time."""
     loop = VirtualTimeLoop()
     asyncio.set_event_loop(loop)
     problems: list[dict[str, Any]] = []

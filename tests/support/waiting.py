@@ -1,4 +1,4 @@
-"""Waiting for what happens in its own time: for conditions, never for a while."""
+"""Helpers that wait for a condition instead of sleeping for a fixed time."""
 
 import asyncio
 import inspect
@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-# Only a test that fails waits so long; a machine that stands still for seconds fails none.
+# Only failing tests wait this long. It tolerates machine stalls of several seconds.
 DEADLINE_S = 60.0
 
 
@@ -15,7 +15,7 @@ async def until(
     what: str | Callable[[], object] = "",
     within_s: float = DEADLINE_S,
 ) -> Any:
-    """Waits until a condition, which may be a coroutine function, holds, and returns its value."""
+    """Wait until a sync or async condition is truthy, and return its value."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + within_s
     while True:
@@ -33,7 +33,7 @@ def wait_until(
     what: str | Callable[[], object] = "",
     within_s: float = DEADLINE_S,
 ) -> Any:
-    """As `until`, in a test without a loop."""
+    """Block until a condition is truthy, and return its value."""
     deadline = time.monotonic() + within_s
     while not (value := condition()):
         assert time.monotonic() < deadline, _missing(condition, what, within_s)

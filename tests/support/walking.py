@@ -1,4 +1,4 @@
-"""Goes from the start page to the reason why a message is stuck, as a person does, and counts."""
+"""Measurement of the clicks from the console's start page to the reason a message is stuck."""
 
 import time
 from types import MappingProxyType
@@ -7,14 +7,14 @@ from typing import NamedTuple
 from tests.support.stuck import CAUSES
 
 CLICKS_MAX = 3
-# What a cell says, without the links in it and the word for its state.
+# Returns the text of a cell without its links and state label.
 WORDS = """cell => {
     const copy = cell.cloneNode(true);
     copy.querySelectorAll("a, .state").forEach(part => part.remove());
     return copy.textContent;
 }"""
-# Links to follow, by the key of the message: by its group, or, where the group knows nothing of the
-# message any more, by its topic.
+# Links to follow, by message key. The path goes through the consumer group, or through the topic if
+# the group no longer tracks the message.
 WAYS = MappingProxyType(
     {
         "invoice-7": ("billing",),
@@ -28,9 +28,9 @@ WAYS = MappingProxyType(
 
 
 class Walk(NamedTuple):
-    """What it took from the start page until the reason stood there.
+    """Clicks and time from the start page until the reason was shown.
 
-    The seconds are those of the pages: nobody reads or moves a hand.
+    `seconds` covers page loads only, not a user's reading or pointing time.
     """
 
     clicks: int
@@ -39,12 +39,12 @@ class Walk(NamedTuple):
 
 
 def by_links(page, key):
-    """Follows links."""
+    """Find the reason by following links."""
     return _walk(page, key, [page.get_by_role("link", name=n, exact=True) for n in WAYS[key]])
 
 
 def by_key(page, key):
-    """Types the message's key into the search field."""
+    """Find the reason by searching for the message key."""
     field = page.get_by_role("searchbox", name="Search")
     return _walk(page, key, [field, page.get_by_role("button", name="Find")], typed=key)
 
@@ -57,7 +57,7 @@ def _walk(page, key, places, typed=""):
         place.first.click()
         if typed and place is places[0]:
             page.keyboard.type(typed)
-    # Should a member be just about to look at the message, then the page says so in a moment.
+    # If a consumer is just about to fetch the message, the reason appears after a short delay.
     cause = page.get_by_role("cell").filter(has_text=CAUSES[key][1]).first
     cause.wait_for()
     seconds = time.monotonic() - begun

@@ -1,4 +1,4 @@
-"""A short run of `benchmarks/shutdown.py`; and its judge sees what it is there for."""
+"""Tests for `benchmarks/shutdown.py`: a short run, and its failure reporting."""
 
 import subprocess
 import sys
@@ -6,7 +6,7 @@ import sys
 from benchmarks.shutdown import Row, report
 
 
-def test_programs_lose_nothing_when_they_are_ended():
+def test_programs_lose_no_messages_on_shutdown():
     done = subprocess.run(
         [sys.executable, "benchmarks/shutdown.py", "--moments", "26", "--side-by-side", "4"],
         capture_output=True,
@@ -17,7 +17,7 @@ def test_programs_lose_nothing_when_they_are_ended():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_a_lost_message_and_a_hanging_program_are_faults():
+def test_lost_messages_and_hung_programs_fail_the_report():
     assert report({("Producer", "SIGTERM"): Row(moments=1, repeated=3)}) == 0
     assert report({("Producer", "SIGTERM"): Row(moments=1, lost=1)}) == 1
     assert report({("Producer", "SIGTERM"): Row(moments=1, hanging=1)}) == 1

@@ -1,4 +1,4 @@
-"""The harness of the comparison with other brokers: who cannot run or fails spoils nothing else."""
+"""Tests for the broker comparison harness: failure isolation, rounds and output files."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ SLEEP = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep
 
 
 class FakePeer(Peer):
-    """Three processes that do nothing, and a broker that keeps messages in a list."""
+    """Peer with three idle processes that stores messages in a list."""
 
     title, consensus, synced, client = "Fake", "none", "none", "none"
 
@@ -114,7 +114,7 @@ def rows(results: harness.Results, peer: str) -> set[str]:
     return {sample.name for sample in results.samples if sample.peer == peer}
 
 
-def test_a_peer_that_cannot_run_or_fails_leaves_the_others_rows_complete(
+def test_a_missing_or_failing_peer_does_not_affect_other_results(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     whole, broken, dead = FakePeer(), FakePeer(fails="consume"), FakePeer(fails="start")
@@ -136,11 +136,11 @@ def test_a_peer_that_cannot_run_or_fails_leaves_the_others_rows_complete(
         "broken: consume, each acknowledged",
         "broken: consume, per 100",
     ]
-    assert dead.starts == 2  # perhaps somebody else took a port
+    assert dead.starts == 2  # retried in case of a port conflict
     assert (whole.stops, broken.stops, dead.stops) == (1, 1, 2)
 
 
-def test_a_send_is_repeated_until_the_cluster_has_got_over_the_kill(
+def test_a_send_is_retried_until_the_cluster_recovers_from_a_kill(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     peer = FakePeer()
@@ -151,7 +151,9 @@ def test_a_send_is_repeated_until_the_cluster_has_got_over_the_kill(
     assert peer.revived == 1
 
 
-def test_rounds_go_back_and_forth_and_end_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rounds_alternate_peer_order_and_respect_the_time_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     order: list[str] = []
 
     class Noted(FakePeer):
@@ -170,7 +172,7 @@ def test_rounds_go_back_and_forth_and_end_in_time(monkeypatch: pytest.MonkeyPatc
     assert results.problems == ["only 1 of 3 rounds fit 0 minutes"]
 
 
-def test_a_client_that_is_not_installed_is_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_an_uninstalled_client_returns_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(harness.PEERS, "new", "benchmarks.peers.no_such_module:Peer")
     reason = harness.load("new")
     assert isinstance(reason, str)
@@ -178,7 +180,7 @@ def test_a_client_that_is_not_installed_is_a_reason(monkeypatch: pytest.MonkeyPa
     assert "setup.sh" in reason
 
 
-def test_an_earlier_run_is_shown_and_written(
+def test_saved_results_are_printed_and_written_to_the_docs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     page = tmp_path / "page.md"
@@ -210,7 +212,7 @@ def test_an_earlier_run_is_shown_and_written(
     ("arguments", "written"),
     [([], "usual.json"), (["--quick"], None), (["--quick", "--json", "other.json"], "other.json")],
 )
-def test_a_quick_run_writes_no_file_unless_told(
+def test_a_quick_run_writes_a_file_only_with_the_json_option(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], written: str | None
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -247,7 +249,7 @@ def test_dledger_is_measured_where_no_other_peer_is_installed(tmp_path: Path) ->
     } <= names
 
 
-def test_servers_are_started_killed_and_ended(tmp_path: Path) -> None:
+def test_servers_can_be_started_killed_and_stopped(tmp_path: Path) -> None:
     servers = Servers(tmp_path)
     servers.start("one", SLEEP)
     servers.start("two", SLEEP)
@@ -266,7 +268,7 @@ def test_servers_are_started_killed_and_ended(tmp_path: Path) -> None:
             os.kill(pid, 0)
 
 
-def test_counting_ends_with_the_last_message_or_the_time() -> None:
+def test_counting_stops_at_the_last_message_or_the_timeout() -> None:
     async def count(expected: int, seconds: float) -> Done:
         until = Until(expected)
         for _ in range(5):

@@ -1,7 +1,7 @@
-"""The services of deploy/compose.yaml as containers without an engine: one is killed, and is back.
+"""Tests that the services of deploy/compose.yaml recover when a container is killed.
 
-Each runs its own command as the first process of its namespaces (network, mounts, processes, host
-name), with the plan, a volume and the names of the others, and is started again when it ends.
+No container engine is used. Each service runs as PID 1 in its own network, mount, PID and UTS
+namespaces, with the cluster plan, a volume and a hosts file. It is restarted when it exits.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ WAIT_S = 120
 
 
 class Container:
-    """A service, with `restart: unless-stopped`."""
+    """One Compose service with `restart: unless-stopped`."""
 
     def __init__(self, name, network, folder):
         self.name = name
@@ -63,13 +63,13 @@ class Container:
         return {"PATH": path, "DLEDGER_BROKER__LISTEN_HOST": "0.0.0.0"}  # as in the Dockerfile
 
     def first_process(self):
-        """Returns the process that is number 1 inside."""
+        """Return the host pid of the container's PID 1."""
         pid = self._process.pid
         [child] = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         return int(child)
 
     def run(self, *arguments, stdin=b"", codes=(0,)):
-        """Runs a command of the service `cli`, or any other of this host."""
+        """Run a command in this container's network namespace and return its stdout."""
         done = subprocess.run(
             [*self._command, *self._script(arguments)],
             input=stdin,
@@ -81,7 +81,7 @@ class Container:
         return done.stdout.decode()
 
     def is_healthy(self):
-        """What the image's HEALTHCHECK says."""
+        """Run the image's HEALTHCHECK and return whether it passes."""
         inside = ["nsenter", "--target", str(self.first_process()), "--all", sys.executable]
         return subprocess.run([*inside, str(DEPLOY / "healthy.py")]).returncode == 0
 
@@ -91,7 +91,7 @@ class Container:
     def stop(self):
         self._is_stopped.set()
         if self._process is not None:
-            self._process.kill()  # and with it what it has started
+            self._process.kill()  # also kills its children
         self._thread.join()
 
 
@@ -125,11 +125,11 @@ def wait(condition, what):
     return value
 
 
-def test_a_killed_container_is_back_and_nothing_is_lost(containers):
+def test_a_killed_container_restarts_without_losing_messages(containers):
     cli = containers["cli"]
 
     def replicas():
-        status = cli.run("dledger", "status", "--json", codes=(0, 4))  # 4: nobody leads
+        status = cli.run("dledger", "status", "--json", codes=(0, 4))  # 4: no leader
         [group] = json.loads(status)["groups"] or [{}]
         return group.get("leader"), [each["alive"] for each in group.get("replicas", ())]
 

@@ -1,4 +1,4 @@
-"""Alerts and the board name metrics and labels that real replicas have."""
+"""Tests that the alerts and the dashboard use only metrics and labels that brokers export."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ FROM_PROMETHEUS = {"instance", "job", "le"}
 
 
 def expressions():
-    """Yields all that is asked of Prometheus, each with the texts around it."""
+    """Yield each Prometheus expression and the text in which its labels are used."""
     rules = yaml.safe_load((DEPLOY / "prometheus/alerts.yaml").read_text())["groups"][0]["rules"]
     for rule in rules:
         yield rule["expr"], json.dumps(rule)
@@ -35,7 +35,7 @@ def expressions():
 
 
 async def found_metrics(tmp_path):
-    """Returns the metrics of a group with some traffic, each with its labels."""
+    """Return the label names of each metric of a broker group that has seen traffic."""
     async with broker_group(tmp_path, metrics_port=0) as brokers:
         leader = await serving_leader(brokers)
         client = Client(leader.address)
@@ -63,7 +63,7 @@ async def found_metrics(tmp_path):
             await client.close()
 
 
-def test_they_ask_for_what_there_is(tmp_path):
+def test_alerts_and_dashboard_use_existing_metrics_and_labels(tmp_path):
     found = asyncio.run(found_metrics(tmp_path))
     asked = 0
     for expression, text in expressions():

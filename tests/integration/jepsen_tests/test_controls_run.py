@@ -1,4 +1,4 @@
-"""The fast controls over real processes: what is planted is found, by the rule named for it."""
+"""Tests that the expected rule detects each fast control's planted fault on real processes."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from jepsen_tests.workloads.group_member import Member
 from jepsen_tests.workloads.recorder import Recorder
 
 FAST = [control for control in CONTROLS if control.fast]
-ELSEWHERE = {"K3", "K19", "K20"}  # another library, the nemesis, the clients' limits
+ELSEWHERE = {"K3", "K19", "K20"}  # planted in the library, nemesis or client limits
 
 
 @pytest.mark.parametrize("control", FAST, ids=[control.name for control in FAST])
-def test_a_planted_fault_is_found(control: Control, tmp_path: Path) -> None:
+def test_a_planted_fault_is_detected(control: Control, tmp_path: Path) -> None:
     able = probe_capabilities()
     if able.backend is Backend.PROXY:
         pytest.skip(f"no network namespaces here: {able.netns or able.nft}")
@@ -48,7 +48,7 @@ def test_a_planted_fault_is_found(control: Control, tmp_path: Path) -> None:
     assert any(f" {rule} " in done.stdout for rule in control.rules)
 
 
-def test_every_control_has_something_planted_and_nothing_is_planted_without_a_control() -> None:
+def test_controls_and_planted_faults_match_one_to_one() -> None:
     names = {control.name for control in CONTROLS}
     clients = {
         n for n in names if member_class(n) is not Member or recorder_class(n) is not Recorder
@@ -59,13 +59,13 @@ def test_every_control_has_something_planted_and_nothing_is_planted_without_a_co
     assert (member_class(""), recorder_class("")) == (Member, Recorder)
 
 
-def test_the_library_that_we_use_survives_what_its_older_version_does_not(tmp_path: Path) -> None:
+def test_the_installed_pysyncobj_passes_the_old_versions_control(tmp_path: Path) -> None:
     verdict = run_stock(tmp_path, Path(sys.executable), print)
     assert (verdict.outcome, verdict.violations, verdict.reasons) == ("valid", [], [])
 
 
-def test_what_is_planted_has_a_place_in_the_brokers() -> None:
-    # Each in a process of its own: it changes the brokers of the whole process.
+def test_every_planted_fault_can_be_installed_in_the_broker() -> None:
+    # Fork for each fault, because planting patches the whole process.
     program = """
 import os
 from jepsen_tests.planted_faults.brokers import PLANTS

@@ -1,4 +1,4 @@
-"""Hosts in namespaces: what cuts and bad links do to real packets."""
+"""Tests for partitions and link faults between network namespaces, using real packets."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def network() -> Iterator[NamespaceNetwork]:
 
 
 class Echo:
-    """Datagrams from the control host to `a` and back."""
+    """UDP sender on the control host and receiver on host `a`."""
 
     def __init__(self, network: NamespaceNetwork) -> None:
         self._network = network
@@ -34,9 +34,9 @@ class Echo:
         self._near = network.call(lambda: _bound(network.address(CONTROL)))
 
     def send(self, count: int, expected: Callable[[], int]) -> list[tuple[int, float]]:
-        """Sends datagrams to `a`; returns what arrived there, and after how long.
+        """Send datagrams to `a` and return (number, elapsed seconds) for each arrival.
 
-        It waits for a second, and for as many as are expected.
+        Wait for at least one second, and until the expected number has arrived.
         """
         begin = time.monotonic()
         for number in range(count):
@@ -64,7 +64,7 @@ def _path(space: str) -> Path:
 
 def _bound(address: str) -> socket.socket:
     found = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    # Room for a whole burst: the usual buffer holds 166 of these datagrams if the reader is late.
+    # Fit a whole burst: the default buffer holds only 166 of these datagrams.
     found.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
     found.bind((address, PORT))
     found.settimeout(0.5)
@@ -78,7 +78,7 @@ def echo(network: NamespaceNetwork) -> Iterator[Echo]:
     echo.close()
 
 
-def test_a_bad_link_is_late_confused_and_lossy_and_gets_well(
+def test_a_faulty_link_delays_reorders_and_drops_until_healed(
     network: NamespaceNetwork, echo: Echo
 ) -> None:
     assert [number for number, _ in echo.send(50, lambda: 50)] == list(range(50))
@@ -113,7 +113,7 @@ def test_a_bad_link_is_late_confused_and_lossy_and_gets_well(
     assert [number for number, _ in echo.send(50, lambda: 50)] == list(range(50))
 
 
-def test_a_cut_holds_for_a_host_behind_the_switch_too(
+def test_a_partition_also_applies_to_hosts_behind_the_switch(
     network: NamespaceNetwork, echo: Echo
 ) -> None:
     network.set_links({("a", CONTROL): LinkShape(delay_ms=1)}, "seed")
@@ -125,7 +125,7 @@ def test_a_cut_holds_for_a_host_behind_the_switch_too(
     assert len(echo.send(20, lambda: 20)) == 20
 
 
-def test_loss_takes_its_share(network: NamespaceNetwork, echo: Echo) -> None:
+def test_packet_loss_matches_the_configured_rate(network: NamespaceNetwork, echo: Echo) -> None:
     network.set_loss([CONTROL], 30)
     arrived = echo.send(200, lambda: 200 - network.lost())
     assert 100 <= len(arrived) < 190

@@ -1,4 +1,4 @@
-"""Workloads and checkers on a cluster that the harness did not start."""
+"""Tests for running workloads and checkers against an external cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dledger.testing import LocalCluster
 
 
 @pytest.mark.parametrize("workload", ["W3", "W7"])
-def test_a_cluster_of_the_users_is_judged_and_left_running(workload: str, tmp_path: Path) -> None:
+def test_an_external_cluster_is_checked_and_left_running(workload: str, tmp_path: Path) -> None:
     with LocalCluster(replicas=1) as cluster:
         command = [sys.executable, "-P", "-m", "cli", "jepsen", "run", "--workload", workload]
         where = ["--nameserver", cluster.nameserver, "--out", str(tmp_path)]

@@ -1,4 +1,4 @@
-"""Hosts behind TCP proxies: what a cut does to connections."""
+"""Tests for the effect of partitions on connections through the harness's TCP proxies."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def network() -> Iterator[ProxyNetwork]:
 
 
 class Pair:
-    """`a` connected to `b`, by way of a proxy."""
+    """A connection from `a` to `b` through a proxy."""
 
     def __init__(self, network: ProxyNetwork) -> None:
         self.listener = socket.create_server((LOOPBACK, 0))
@@ -75,9 +75,7 @@ def read(sock: socket.socket, size: int) -> bytes:
     return data
 
 
-def test_a_short_cut_holds_the_stream_back_and_loses_nothing(
-    network: ProxyNetwork, pair: Pair
-) -> None:
+def test_a_short_partition_delays_data_without_loss(network: ProxyNetwork, pair: Pair) -> None:
     pair.near.sendall(b"one")
     assert read(pair.far, 3) == b"one"
     network.cut([AB, BA])
@@ -103,7 +101,7 @@ def test_one_direction_can_be_cut(network: ProxyNetwork, pair: Pair) -> None:
     assert read(pair.near, 4) == b"to a"
 
 
-def test_much_data_passes_whole_across_a_cut(network: ProxyNetwork, pair: Pair) -> None:
+def test_a_large_transfer_survives_a_partition_intact(network: ProxyNetwork, pair: Pair) -> None:
     data = random.Random(5).randbytes(3_000_000)
     received = bytearray()
     pair.near.setblocking(False)
@@ -124,7 +122,7 @@ def test_much_data_passes_whole_across_a_cut(network: ProxyNetwork, pair: Pair) 
     assert bytes(received) == data
 
 
-def test_a_connection_made_during_a_cut_waits_for_the_heal(
+def test_a_connection_opened_in_a_partition_waits_until_healed(
     network: ProxyNetwork, pair: Pair
 ) -> None:
     network.cut([BA])
@@ -142,7 +140,7 @@ def test_a_connection_made_during_a_cut_waits_for_the_heal(
     held.close()
 
 
-def test_a_long_cut_ends_in_a_reset(
+def test_a_long_partition_resets_the_connection(
     network: ProxyNetwork, pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proxies, "_LONG_CUT_S", 0.2)
@@ -155,7 +153,7 @@ def test_a_long_cut_ends_in_a_reset(
             sock.recv(1)
 
 
-def test_an_end_crosses_when_the_cut_is_healed(network: ProxyNetwork, pair: Pair) -> None:
+def test_eof_is_delivered_after_the_partition_heals(network: ProxyNetwork, pair: Pair) -> None:
     network.cut([AB, BA])
     pair.near.close()
     assert nothing_comes(pair.far)
@@ -163,13 +161,15 @@ def test_an_end_crosses_when_the_cut_is_healed(network: ProxyNetwork, pair: Pair
     assert pair.far.recv(1) == b""
 
 
-def test_nobody_there_is_told_at_once(network: ProxyNetwork, pair: Pair) -> None:
+def test_connecting_to_a_closed_port_is_reset_immediately(
+    network: ProxyNetwork, pair: Pair
+) -> None:
     pair.listener.close()
-    with pytest.raises(ConnectionResetError), pair.connect() as near:  # perhaps before it knew
+    with pytest.raises(ConnectionResetError), pair.connect() as near:  # may fail in connect
         near.recv(1)
 
 
-def test_free_ports_are_different_and_free() -> None:
+def test_free_ports_are_distinct_and_bindable() -> None:
     found = free_ports(20, random.Random(3))
     assert len(set(found)) == 20
     for port in found:

@@ -1,4 +1,4 @@
-"""A short run over real processes, and that it leaves nothing behind."""
+"""Tests for short Jepsen runs on real processes, and for their cleanup."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def command(out: Path, *more: str) -> list[str]:
 
 
 def processes_of(marker: str) -> list[str]:
-    """Pids of the processes that name it on their command lines."""
+    """Return the pids of the processes whose command line contains `marker`."""
     found = []
     for path in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
@@ -51,7 +51,7 @@ def processes_of(marker: str) -> list[str]:
 
 
 def namespaces_of(pids: list[str]) -> set[Path]:
-    """Named network namespaces that these processes live in; other runs have their own."""
+    """Return the named network namespaces of these processes, ignoring other runs."""
     inodes = set()
     for pid in pids:
         with suppress(OSError):
@@ -65,7 +65,7 @@ def namespaces_of(pids: list[str]) -> set[Path]:
 
 
 @pytest.mark.usefixtures("hosts")
-def test_an_isolated_leader_costs_no_acknowledged_append(tmp_path: Path) -> None:
+def test_isolating_the_leader_loses_no_acknowledged_append(tmp_path: Path) -> None:
     done = subprocess.run(
         command(tmp_path, "--time", "10", "--seed", "3", "--rate", "600", "--json"),
         capture_output=True,
@@ -84,7 +84,7 @@ def test_an_isolated_leader_costs_no_acknowledged_append(tmp_path: Path) -> None
     assert "<svg" in (folder / "timeline.html").read_text(encoding="utf-8")
 
 
-def test_proxies_stand_in_for_namespaces_and_what_they_cannot_do_is_reported(
+def test_the_proxy_backend_runs_and_reports_unsupported_faults(
     tmp_path: Path,
 ) -> None:
     more = ("--nemesis", "F1,F6", "--hosts", "proxy", "--time", "10", "--rate", "600", "--json")
@@ -93,7 +93,7 @@ def test_proxies_stand_in_for_namespaces_and_what_they_cannot_do_is_reported(
     )
     assert done.returncode == 5, done.stderr[-2000:] + done.stdout[-2000:]
     result = json.loads(done.stdout)
-    # Nothing is wrong with what was seen, but not all that was asked for was done.
+    # There are no violations, but a requested fault was skipped.
     assert result["violations"] == []
     assert result["skippedFaults"] == {"F6": "not available here: needs namespaces"}
     assert result["unknownBecause"] == ["F6: not available here: needs namespaces"]
@@ -103,7 +103,7 @@ def test_proxies_stand_in_for_namespaces_and_what_they_cannot_do_is_reported(
     assert versions["machine"]["backend"] == "proxy"
 
 
-def test_a_run_that_is_broken_off_is_unknown_and_has_all_writes_in_its_history(
+def test_an_aborted_run_is_unknown_and_records_all_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def never(*_arguments: object) -> None:
@@ -116,11 +116,11 @@ def test_a_run_that_is_broken_off_is_unknown_and_has_all_writes_in_its_history(
     assert result.reasons[0] == "not healthy"
     records = list(read_history(result.folder / "history.jsonl"))
     [end] = [each.t for each in records if isinstance(each, Phase) and each.name == "end"]
-    # Its client was writing when the run was broken off, and was not killed at that.
+    # The client was writing when the run was aborted, and was allowed to finish.
     assert max(each.ret for each in records if isinstance(each, Half)) < end - 1e9
 
 
-def test_hosts_that_cannot_be_made_are_refused_with_the_reason(tmp_path: Path) -> None:
+def test_an_unavailable_host_backend_is_rejected_with_the_reason(tmp_path: Path) -> None:
     able = Capabilities(**dict.fromkeys(ABILITIES, "no such luck"))
     assert able.backend is Backend.PROXY
     for wanted in ("netns", "user"):
@@ -137,7 +137,7 @@ def test_hosts_that_cannot_be_made_are_refused_with_the_reason(tmp_path: Path) -
 
 
 @pytest.mark.usefixtures("hosts")
-def test_sigterm_ends_a_run_and_leaves_nothing(tmp_path: Path) -> None:
+def test_sigterm_stops_a_run_and_cleans_up(tmp_path: Path) -> None:
     child = subprocess.Popen(
         command(tmp_path, "--time", "60"), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
     )
@@ -147,7 +147,7 @@ def test_sigterm_ends_a_run_and_leaves_nothing(tmp_path: Path) -> None:
             if b"ok," in line:
                 break
         spaces = namespaces_of(processes_of(str(tmp_path)))
-        assert len(spaces) > 3  # of each replica, and of clients
+        assert len(spaces) > 3  # one per replica, plus the clients'
         child.send_signal(signal.SIGTERM)
         assert child.wait(120) == 1
     finally:

@@ -1,4 +1,4 @@
-"""What W7 writes down of a change that its client had to repeat."""
+"""Tests how the topic configuration workload (W7) records a retried write."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-def test_a_write_is_in_the_history_as_often_as_it_may_have_taken_effect(tmp_path, monkeypatch):
+def test_a_retried_write_is_recorded_once_per_possible_effect(tmp_path, monkeypatch):
     monkeypatch.setattr(topic_config, "TOPICS", 1)
     monkeypatch.setattr(topic_config, "PROCESSES", 1)
     monkeypatch.setattr(topic_config, "_WRITES", 1.0)
@@ -29,7 +29,7 @@ def test_a_write_is_in_the_history_as_often_as_it_may_have_taken_effect(tmp_path
             leader, stopping = cluster.group.replicas[0], asyncio.Event()
             answer = leader._on_update_and_create_topic
 
-            def lose_second_answer(connection, command):  # the first one is the creation's
+            def lose_second_answer(connection, command):  # request 1 creates the topic
                 if leader.requests.count(RequestCode.UPDATE_AND_CREATE_TOPIC) == 2:
                     connection.abort("scripted")
                 else:

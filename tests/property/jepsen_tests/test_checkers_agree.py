@@ -1,4 +1,4 @@
-"""A few thousand of the comparisons that `make check-checkers` runs at length."""
+"""Tests that the checkers agree with brute force; a sample of `make check-checkers`."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def test_log_rules_agree_with_brute_force() -> None:
     verdicts = [compare_logs(seed) for seed in range(1_000_000, 1_004_000)]
     assert all(agreed for agreed, _ in verdicts)
     legal = sum(was_legal for _, was_legal in verdicts)
-    assert 400 < legal < 3_600  # both answers were tried
+    assert 400 < legal < 3_600  # both verdicts occur
 
 
-def test_every_log_rule_takes_part_in_the_comparison() -> None:
+def test_the_comparison_exercises_every_log_rule() -> None:
     seen: set[str] = set()
     for seed in range(2_000):
         random = Random(seed)
@@ -42,12 +42,12 @@ def test_every_log_rule_takes_part_in_the_comparison() -> None:
     assert seen == {"C1", "C2", "C3", "C4", "C5"}
 
 
-def test_own_writes_agree_with_brute_force() -> None:
+def test_read_your_writes_check_agrees_with_brute_force() -> None:
     meta = Meta(read_your_writes=True)
     legal = 0
     for seed in range(1_500):
         random = Random(seed)
-        # The sessions of the simulated follower promise less: some histories are illegal.
+        # The simulated follower gives weaker session guarantees, so some histories are illegal.
         history = CorrectLog(random, Shape(operations=9, eventual=True, processes=2)).run()
         expected = slow_verdict(history, meta)
         assert expected == (not fast_verdict(history, meta)), seed
@@ -110,7 +110,7 @@ def test_the_search_agrees_with_all_permutations(model: Model) -> None:
     assert 30 < legal < 270
 
 
-def test_a_search_beyond_its_limits_has_no_answer() -> None:
+def test_a_search_that_exceeds_its_limit_is_inconclusive() -> None:
     operations = [Operation(0, 99, "write", (value,), None, False) for value in range(12)]
     operations.append(Operation(100, 101, "read", (), 99, False))
     assert search(operations, Register(), states_max=100).legal is None
@@ -118,7 +118,7 @@ def test_a_search_beyond_its_limits_has_no_answer() -> None:
 
 
 def random_config(random: Random) -> list[Operation]:
-    """Returns a short history of a register with unique writes, some repeated; legal or spoiled."""
+    """Return a short, possibly illegal register history with unique, sometimes retried writes."""
     value, now, version = 0, 0, 0
     operations: list[Operation] = []
     for _ in range(random.randrange(3, 8)):
@@ -138,7 +138,7 @@ def random_config(random: Random) -> list[Operation]:
 
 
 @pytest.mark.parametrize("info", [False, True])
-def test_a_value_comes_back_only_if_its_write_was_repeated(info: bool) -> None:
+def test_an_old_value_may_reappear_only_if_its_write_was_retried(info: bool) -> None:
     slow = Operation(1, NEVER if info else 10, "write", (1,), None, info)
     others = [
         Operation(2, 3, "read", (), 1, False),
@@ -149,7 +149,7 @@ def test_a_value_comes_back_only_if_its_write_was_repeated(info: bool) -> None:
     assert search(settled_writes([slow, slow, *others]), MODELS["config"]).legal is True
 
 
-def test_settling_unknown_writes_changes_no_verdict() -> None:
+def test_resolving_indeterminate_writes_changes_no_verdict() -> None:
     verdicts = Counter[bool]()
     for seed in range(3000):
         operations = random_config(Random(seed))

@@ -1,4 +1,4 @@
-"""No false alarm: simulated consumer groups that do everything right, with everything going on."""
+"""Tests the consumer checkers for false positives on randomly generated histories."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ RETRY = "%RETRY%g@b/0"
 
 @dataclass
 class CorrectGroup:
-    """One group on one queue: its owner changes, is killed, retries and commits."""
+    """Correct consumer group on one queue, with rebalances, kills, redeliveries and commits."""
 
     random: Random
     ordered: bool
@@ -64,7 +64,7 @@ class CorrectGroup:
         self.history.append(Meta(final_read_required=False))
         self.history.append(self.info(None))
         for value in range(self.count):
-            if self.random.random() < 0.1:  # indeterminate, and without an effect
+            if self.random.random() < 0.1:  # an indeterminate append that has no effect
                 ghost = Append(
                     process=0,
                     queue=QUEUE,
@@ -93,7 +93,7 @@ class CorrectGroup:
         return self.history
 
     def own(self) -> None:
-        """One consumer owns the queue for a while."""
+        """Assign the queue to a new consumer for a few steps."""
         self.consumer += 1
         me = f"c{self.consumer}"
         inv = self.tick()
@@ -149,7 +149,7 @@ class CorrectGroup:
         )
 
     def from_queue(self, me: str, position: int) -> int:
-        """Processes one message, or a few at once if the group is not ordered."""
+        """Process one message, or several at once if the group is not ordered."""
         together = 1 if self.ordered else self.random.randrange(1, 4)
         batch = self.log[position : position + together]
         wanted = [message for message in batch if not self.tags or message.tag in self.tags]
@@ -235,7 +235,7 @@ def test_no_false_alarm_on_correct_consumer_groups() -> None:
 
 
 def two_owners(random: Random) -> tuple[list[AnyRecord], bool]:
-    """Returns a queue with two owners for a while, and whether that is longer than it may be."""
+    """Return a history with two overlapping owners, and whether the overlap is a violation."""
     ms = 1_000_000
     overlap_ms = random.choice((0, 40, 4_999, 5_001, 60_000))
     first_end = 1_000 + overlap_ms
@@ -246,7 +246,7 @@ def two_owners(random: Random) -> tuple[list[AnyRecord], bool]:
         Append(process=0, queue=QUEUE, value=1, inv=0, ret=1, status="ok", offset=0),
         Assign(group="g", consumer=early, queue=QUEUE, t=100 * ms),
         Assign(group="g", consumer=late, queue=QUEUE, t=1_000 * ms),
-        # Both within the overlap, so that no change of owners lies between.
+        # Both deliveries fall within the overlap, with no ownership change between them.
         *[
             event
             for consumer, t in ((early, 1_000), (late, 1_000 + overlap_ms))
@@ -267,7 +267,7 @@ def two_owners(random: Random) -> tuple[list[AnyRecord], bool]:
     return records, overlap_ms > 4_999 and not has_fault
 
 
-def test_two_owners_are_a_cause_for_as_long_as_a_rebalance_only() -> None:
+def test_overlapping_owners_excuse_duplicates_only_during_a_rebalance() -> None:
     found = Counter[bool]()
     for seed in range(300):
         records, guilty = two_owners(Random(seed))
@@ -277,7 +277,7 @@ def test_two_owners_are_a_cause_for_as_long_as_a_rebalance_only() -> None:
     assert min(found[True], found[False]) > 30
 
 
-def test_a_final_read_is_owed_by_the_replicas_of_the_queues_own_group_and_by_all_of_them() -> None:
+def test_final_reads_are_required_from_all_replicas_of_the_queues_group() -> None:
     lacking = Counter[bool]()
     for seed in range(300):
         random = Random(seed)

@@ -1,4 +1,4 @@
-"""From measured points to exponents, pages and pictures."""
+"""Tests for the growth benchmark's power-law fits, result pages and plots."""
 
 import math
 import xml.etree.ElementTree
@@ -40,28 +40,28 @@ MACHINE = {
     factor=st.floats(1e-3, 1e6),
     x=st.lists(st.integers(1, 10**6), min_size=2, max_size=20, unique=True),
 )
-def test_points_of_a_power_law_give_it_back(exponent, factor, x):
+def test_fit_recovers_an_exact_power_law(exponent, factor, x):
     law = fit([(value, factor * value**exponent) for value in x])
     assert law is not None
-    # Neighbours far from 1 tell little about the height there.
+    # Close points far from x = 1 determine the factor poorly, so check a fitted value instead.
     assert law.exponent == pytest.approx(exponent, abs=1e-4)
     assert law.at(x[0]) == pytest.approx(factor * x[0] ** exponent, rel=1e-6)
     assert (law.error is None) == (len(x) == 2)
     assert not law.error or law.error < 1e-4
 
 
-def test_the_line_goes_between_points_that_lie_on_none():
+def test_fit_of_scattered_points_reports_its_standard_error():
     law = fit([(1, 10), (10, 30), (100, 10)])
     assert law is not None
     assert law.exponent == pytest.approx(0)
     assert law.factor == pytest.approx(10 * 3 ** (1 / 3))
-    # The residuals over the logarithms, 3 points less 2 parameters, by the spread of x.
+    # Squared log residuals, with 3 - 2 degrees of freedom, divided by the spread of log x.
     rest = math.log(3) ** 2 * 2 / 3
     assert law.error == pytest.approx(math.sqrt(rest / (2 * math.log(10) ** 2)))
     assert str(law) == "+0.00 ± 0.28"
 
 
-def test_what_cannot_be_told_is_not_told():
+def test_fit_returns_none_without_two_usable_points():
     assert fit([]) is None
     assert fit([(5, 1)]) is None
     assert fit([(5, 1), (5, 2)]) is None
@@ -80,7 +80,7 @@ def plot(**changes):
     return Plot(**{**content, **changes})
 
 
-def test_an_outcome_survives_its_file():
+def test_an_outcome_round_trips_through_json():
     outcome = Outcome(
         plots=[plot(bound=20.0, x_is_bytes=True), plot(over_time=True)],
         checks=[Check(name="pause", value=25, goal=20), Check(name="told", value=1, goal=1)],
@@ -92,13 +92,13 @@ def test_an_outcome_survives_its_file():
     assert as_json(from_json(content)) == content
 
 
-def test_only_points_from_where_it_is_level_are_fitted():
+def test_points_below_fit_from_are_excluded_from_the_fit():
     points = [Point(x=x, y=min(x, 10)) for x in (1, 5, 10, 50, 100)]
     assert Series(name="s", points=points, fit_from=10).law.exponent == pytest.approx(0)
     assert Series(name="s", points=points).law.exponent > 0.3
 
 
-def test_the_page_names_points_exponents_goals_and_pictures():
+def test_the_page_lists_points_exponents_goals_and_plots():
     outcome = Outcome(plots=[plot()], checks=[Check(name="pause, ms", value=25, goal=20)])
     text = page.content({"some": {"machine": MACHINE, **as_json(outcome)}})
     assert "2 x a processor" in text
@@ -109,7 +109,7 @@ def test_the_page_names_points_exponents_goals_and_pictures():
     assert "![Something](some.svg)" in text
 
 
-def test_many_points_are_thinned_and_keep_the_last():
+def test_long_series_are_downsampled_and_keep_the_last_point():
     points = [Point(x=x, y=x) for x in range(1, 101)]
     rows = page.exponents({"e": Outcome(plots=[plot(series=[Series(name="s", points=points)])])})
     cells = rows[-1].split("|")[3].split(", ")
@@ -127,11 +127,11 @@ def test_many_points_are_thinned_and_keep_the_last():
         (2**41, True, "2,048 GiB"),
     ],
 )
-def test_numbers_are_short(value, is_bytes, text):
+def test_numbers_are_formatted_compactly(value, is_bytes, text):
     assert page.short(value, is_bytes) == text
 
 
-def test_a_picture_has_axes_points_and_the_exponent(tmp_path):
+def test_a_plot_has_axes_points_and_the_exponent(tmp_path):
     draw(plot(), tmp_path / "a" / "some.svg")
     root = xml.etree.ElementTree.parse(tmp_path / "a" / "some.svg").getroot()
     texts = ["".join(element.itertext()) for element in root.iter(f"{SVG}text")]
@@ -142,7 +142,7 @@ def test_a_picture_has_axes_points_and_the_exponent(tmp_path):
     assert heading(plot(over_time=True)) == "Something"
 
 
-def test_measuring_does_not_begin_on_a_disk_that_is_too_small(tmp_path):
+def test_the_benchmark_does_not_start_without_enough_disk_space(tmp_path):
     need_disk(tmp_path, -1e18, "nothing")
     with pytest.raises(DiskShortError, match=r"a long log needs 1000000002.0 GB"):
         need_disk(tmp_path, 1e18, "a long log")

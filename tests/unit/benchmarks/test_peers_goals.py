@@ -1,4 +1,4 @@
-"""From the lines of a run to the table of goals."""
+"""Tests for the goals table of the broker comparison."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def cells(goal, *samples):
         (RATE, 8.0, 3, ["8", "4 (a)", "2.00", "at least 3"]),
     ],
 )
-def test_a_goal_is_held_against_the_best_of_its_peers_and_no_other(row, ours, bound, expected):
+def test_a_goal_is_compared_with_the_best_of_its_listed_peers(row, ours, bound, expected):
     values = {"dledger": ours, "a": 4.0, "b": 2.0, "quickest": 0.1, "highest": 99.0}
     samples = [Sample(peer, *row, value) for peer, value in values.items()]
     assert cells(Goal(row, bound, ("a", "b", "absent")), *samples)[1:] == expected
@@ -35,7 +35,7 @@ def test_a_goal_whose_peers_did_not_run_is_not_reached():
     assert found == ["send, p50, ms", "not measured", "", "", "at most 1"]
 
 
-def test_a_goal_may_be_a_figure_or_refer_to_another_row():
+def test_a_goal_may_be_absolute_or_relative_to_another_row():
     samples = [Sample("dledger", *RATE, 30.0), Sample("dledger", "batches", RATE[1], 60.0)]
     assert cells(Goal(RATE, 20), *samples)[1:] == ["30", "", "", "at least 20 (reached)"]
     other = Goal(RATE, 1, ("dledger",), ("batches", RATE[1]))

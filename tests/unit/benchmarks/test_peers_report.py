@@ -1,4 +1,4 @@
-"""From samples of the comparison with other brokers to its lines and its table."""
+"""Tests for the result lines and Markdown table of the broker comparison."""
 
 from benchmarks.peers import report
 from benchmarks.peers.report import Results, Sample
@@ -15,7 +15,7 @@ def results() -> Results:
     return found
 
 
-def test_a_line_is_the_median_with_its_range_and_what_is_known_of_the_peer() -> None:
+def test_a_line_has_the_median_range_and_peer_metadata() -> None:
     line = report.lines(results())[0]
     assert line == {
         "name": "publish",
@@ -32,7 +32,7 @@ def test_a_line_is_the_median_with_its_range_and_what_is_known_of_the_peer() -> 
     }
 
 
-def test_the_table_has_a_column_per_peer_and_a_dash_where_nothing_was_measured() -> None:
+def test_the_table_has_a_column_per_peer_and_dashes_for_missing_values() -> None:
     table = report.markdown(report.lines(results()), ["c: cannot run here: no c"]).splitlines()
     assert table[0] == "|  | Peer A | Peer B |"
     assert "| publish, /s | 300 | 12,345 |" in table
@@ -40,5 +40,5 @@ def test_the_table_has_a_column_per_peer_and_a_dash_where_nothing_was_measured()
     assert table[-1] == "* c: cannot run here: no c"
 
 
-def test_a_run_without_any_result_is_a_table_too() -> None:
+def test_a_run_without_results_still_lists_its_problems() -> None:
     assert report.markdown([], ["a: cannot run here: x"]).endswith("* a: cannot run here: x")

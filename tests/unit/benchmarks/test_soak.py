@@ -1,4 +1,4 @@
-"""The judges of `benchmarks/soak.py`: what is owed, and who grows."""
+"""Tests for the soak benchmark's delivery checks and resource leak detection."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from benchmarks.soaking.ledger import Stream
 from benchmarks.soaking.watch import Life, Sample, verdict
 
 
-def test_what_is_acknowledged_is_owed_to_every_group() -> None:
+def test_every_group_must_receive_each_acknowledged_message() -> None:
     stream = Stream("t", ("a", "b"))
     first, second, third = (stream.new_message() for _ in range(3))
-    assert stream.deliver("a", first)  # before its producer has heard of it
+    assert stream.deliver("a", first)  # delivered before the producer gets the ack
     stream.acknowledge(first)
     stream.acknowledge(second)
     assert stream.missing == 3
     stream.deliver("b", first)
-    stream.deliver("a", third)  # of unknown outcome: it may come
+    stream.deliver("a", third)  # unknown outcome: delivery is allowed
     assert stream.verdict() == [
         "t: a never got 1 messages: 1, …",
         "t: b never got 1 messages: 1, …",
@@ -27,7 +27,7 @@ def test_what_is_acknowledged_is_owed_to_every_group() -> None:
     assert (stream.verdict(), stream.missing, stream.repeated) == ([], 0, 1)
 
 
-def test_what_must_not_come_is_a_problem_whenever_that_is_known() -> None:
+def test_forbidden_and_unsent_messages_are_reported_in_any_order() -> None:
     stream = Stream("t", ("a",))
     early, late = stream.new_message(), stream.new_message()
     stream.deliver("a", early)
@@ -43,7 +43,7 @@ def test_what_must_not_come_is_a_problem_whenever_that_is_known() -> None:
 
 
 def life(memory_per_s: float = 0.0, descriptors_per_s: float = 0.0) -> Life:
-    """A process of 30 minutes that fills its caches in the first two."""
+    """Return 30 minutes of samples of a process whose caches fill in the first two."""
     samples = [
         Sample(
             at,
@@ -65,6 +65,6 @@ def life(memory_per_s: float = 0.0, descriptors_per_s: float = 0.0) -> Life:
         (life(descriptors_per_s=0.02), "descriptors"),
     ],
 )
-def test_who_grows_is_named(grows: Life, name: str | None) -> None:
+def test_a_growing_resource_is_reported(grows: Life, name: str | None) -> None:
     found = verdict([grows])
     assert [text.split()[3] for text in found] == ([] if name is None else [name])

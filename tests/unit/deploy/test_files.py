@@ -1,4 +1,4 @@
-"""The files in deploy/ agree with the program: plans, commands, ports."""
+"""Tests that the files in deploy/ match the CLI's cluster plans, commands and ports."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def containers() -> list[dict[str, Any]]:
     return [each["spec"]["template"]["spec"]["containers"][0] for each in sets]
 
 
-def test_their_plans_are_those_that_the_program_makes() -> None:
+def test_deployed_plans_match_the_generated_plans() -> None:
     wanted = Wanted(
         hosts=[f"broker-a-{number}" for number in range(3)],
         nameserver_hosts=[f"nameserver-{number}" for number in range(2)],
@@ -51,7 +51,7 @@ def test_their_plans_are_those_that_the_program_makes() -> None:
     assert config["data"]["dledger.toml"] == plan_text(make_plan(wanted))
 
 
-def test_what_they_run_are_commands_of_the_program() -> None:
+def test_containers_run_valid_cli_commands() -> None:
     commands = [each["args"] for each in containers()]
     commands.append(job()["spec"]["template"]["spec"]["containers"][0]["args"])
     commands += [each["command"] for each in compose()["services"].values() if "command" in each]
@@ -65,21 +65,21 @@ def test_what_they_run_are_commands_of_the_program() -> None:
     assert runner.invoke(app, [*stop[:2], "--help"]).exit_code == 0
 
 
-def test_volumes_and_hosts_fit_the_plan() -> None:
+def test_compose_volumes_and_hostnames_match_the_service_names() -> None:
     for name, service in compose()["services"].items():
         if name != "cli":
             assert service["hostname"] == name
             assert service["volumes"] == [f"{name}:/var/lib/dledger"]
 
 
-def test_manifests_fit_the_schema_of_kubernetes() -> None:
+def test_manifests_match_the_kubernetes_schema() -> None:
     validate = pytest.importorskip("kubernetes_validate").validate  # 100 MB of schemas
     for version in ("1.29", "1.33"):
         for each in [*manifests(), job()]:
             validate(each, version, strict=True)
 
 
-def test_every_panel_asks_the_chosen_source() -> None:
+def test_every_panel_queries_the_selected_data_source() -> None:
     board = json.loads((DEPLOY / "grafana/dledger.json").read_text())
     panels = [panel for panel in board["panels"] if panel["type"] != "row"]
     assert len(panels) > 10
@@ -90,7 +90,7 @@ def test_every_panel_asks_the_chosen_source() -> None:
             assert set(re.findall(r"\$(\w+)", target["expr"])) <= variables
 
 
-def test_the_job_that_rebuilds_uses_the_volume_and_user_of_the_replicas_pod() -> None:
+def test_the_rebuild_job_uses_the_volume_and_user_of_the_replica_pod() -> None:
     own, broker = job()["spec"]["template"]["spec"], containers()[1]
     [rebuild] = own["containers"]
     name = rebuild["args"][2]

@@ -1,4 +1,4 @@
-"""deploy/kubernetes/rollout.py against a model of the Kubernetes API."""
+"""Tests for deploy/kubernetes/rollout.py against a model of the Kubernetes API."""
 
 import importlib.util
 import itertools
@@ -103,7 +103,7 @@ def test_no_ready_pod_is_evicted_while_a_lower_ordinal_is_not_ready(cluster, cap
     assert "not updated within 100 s (not ready: broker-a-0)" in capsys.readouterr().err
 
 
-def test_a_bad_revision_costs_one_pod_and_can_be_rolled_back(cluster):
+def test_a_bad_revision_affects_one_pod_and_can_be_rolled_back(cluster):
     for name in PODS:
         cluster.break_pod(name, "new")
     assert cluster.roll_out() == 1
@@ -113,7 +113,7 @@ def test_a_bad_revision_costs_one_pod_and_can_be_rolled_back(cluster):
     assert cluster.evicted == ["broker-a-2", "broker-a-2"]
 
 
-def test_an_eviction_that_the_disruption_budget_refuses_is_retried(cluster):
+def test_an_eviction_rejected_by_the_disruption_budget_is_retried(cluster):
     cluster.refusals = ["TooManyRequests", "Conflict"]
     assert cluster.roll_out() == 0
     assert cluster.is_updated()
@@ -125,6 +125,6 @@ def test_any_other_error_ends_the_rollout(cluster):
     assert cluster.evicted == []
 
 
-def test_a_status_from_before_the_change_is_not_taken_for_success(cluster):
+def test_a_stale_status_is_not_treated_as_success(cluster):
     cluster.observed_generation = 1
     assert cluster.roll_out() == 1

@@ -1,4 +1,4 @@
-"""Apache's servers are started again when they do not come up, and only then."""
+"""Tests that starting Apache RocketMQ's servers is retried only after a `StartError`."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def test_a_start_is_tried_three_times() -> None:
     assert len(attempts) == 3
 
 
-def test_anything_else_is_not_tried_again() -> None:
+def test_other_exceptions_are_not_retried() -> None:
     attempts: list[int] = []
 
     def start() -> None:

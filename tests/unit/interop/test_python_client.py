@@ -1,4 +1,4 @@
-"""Programs on the official Python client keep it from opening a socket to a public address."""
+"""Tests that programs stop the official Python client from connecting to a public address."""
 
 import ast
 from pathlib import Path

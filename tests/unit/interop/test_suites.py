@@ -1,4 +1,4 @@
-"""What Apache's suites report, and what is made of it."""
+"""Tests for parsing and evaluating the reports of Apache RocketMQ's test suites."""
 
 import json
 
@@ -19,7 +19,7 @@ REPORT = """<testsuite>
 </testsuite>"""
 
 
-def test_reports_of_maven(tmp_path):
+def test_maven_reports_are_parsed(tmp_path):
     (tmp_path / "TEST-one.xml").write_text(REPORT)
     outcomes = reports.of_maven(tmp_path)
     assert outcomes == {
@@ -30,7 +30,7 @@ def test_reports_of_maven(tmp_path):
     assert SUITES["integration"].choose(outcomes) == "PopIT#acks+pops,SendIT#sends"
 
 
-def test_reports_of_go():
+def test_go_reports_are_parsed():
     records = [
         {"Action": "output", "Test": "TestSend", "Output": "lost\n"},
         {"Action": "fail", "Test": "TestSend"},
@@ -50,6 +50,6 @@ def test_reports_of_go():
         ({}, False),  # nothing ran
     ],
 )
-def test_only_known_failures_are_good(monkeypatch, outcomes, is_good):
+def test_a_suite_passes_only_if_all_failures_are_expected(monkeypatch, outcomes, is_good):
     monkeypatch.setattr(expected, "EXPECTED", {"PopIT.a": Reason(Kind.SUITE, "why")})
     assert suites.judge(outcomes) is is_good

@@ -1,4 +1,4 @@
-"""What is said about official clients: judged from observations, written between markers."""
+"""Tests for the client compatibility tables and the failover measurements behind them."""
 
 import pytest
 
@@ -53,7 +53,7 @@ def records():
     }
 
 
-def test_every_verdict_has_its_word_and_what_was_not_run_says_so():
+def test_the_compatibility_table_shows_verdicts_and_cases_not_run():
     lines = compatibility_table(records()).splitlines()
     assert lines[0] == "|  | One 1.0 | Two 2.0 |"
     assert f"| {REMOTING_CASES['send-sync']} | yes | **no** |" in lines
@@ -65,7 +65,7 @@ def test_every_verdict_has_its_word_and_what_was_not_run_says_so():
     assert len([line for line in lines if line.startswith("|")]) == len(REMOTING_CASES) + 3
 
 
-def test_standstills_are_told_by_their_median_and_the_longest():
+def test_outages_are_reported_as_median_and_maximum():
     lines = standstill_table(records()).splitlines()
     assert len(lines) == 3
     assert lines[2] == (
@@ -74,7 +74,7 @@ def test_standstills_are_told_by_their_median_and_the_longest():
     )
 
 
-def test_guests_are_told_by_who_was_let_in():
+def test_the_authentication_table_shows_accepted_and_denied_clients():
     seen = [("right-key", "yes"), ("wrong-key", "no"), ("revoked", "absent")]
     verdicts = {case: Verdict(case=case, verdict=verdict, detail="") for case, verdict in seen}
     guest = ClientRecord(
@@ -88,14 +88,14 @@ def test_guests_are_told_by_who_was_let_in():
     assert len(guest_table({"guest-three": guest}, DOOR_CASES).splitlines()) == 2
 
 
-def test_a_page_keeps_what_stands_outside_the_markers(tmp_path):
+def test_rewrite_preserves_text_outside_the_markers(tmp_path):
     page = tmp_path / "page.md"
     page.write_text("before\n<!-- m: begin -->\nold\n<!-- m: end -->\nafter\n")
     rewrite(page, {"m": "new"})
     assert page.read_text() == "before\n<!-- m: begin -->\nnew\n<!-- m: end -->\nafter\n"
 
 
-def test_the_summary_has_a_row_for_each_client_of_which_every_case_was_run():
+def test_the_summary_lists_only_clients_with_complete_runs():
     verdicts = {case: Verdict(case=case, verdict="yes", detail="") for case in REMOTING_CASES}
     verdicts["pop"] = Verdict(case="pop", verdict="absent", detail="")
     whole = ClientRecord(client="Three 3.0", date="2026-01-04", verdicts=verdicts)
@@ -105,14 +105,14 @@ def test_the_summary_has_a_row_for_each_client_of_which_every_case_was_run():
         f"| Three 3.0 | all {len(verdicts) - 1} | {REMOTING_CASES['pop']} | 2026-01-04 |"
     ]
     page = replace_between(page, SUMMARY, table)
-    assert summary_table(records(), page) == table  # they were run in part: the row stays
+    assert summary_table(records(), page) == table  # a partial run keeps the existing row
     verdicts["send-sync"] = Verdict(case="send-sync", verdict="no", detail="")
     again = summary_table({"three": whole}, page).splitlines()
     assert len(again) == 3
     assert f"**not**: {REMOTING_CASES['send-sync']}" in again[2]
 
 
-def test_products_are_told_by_what_came_while_leaders_changed():
+def test_the_product_table_shows_results_of_leader_changes():
     verdicts = {
         "leader-transferred": Verdict(case="leader-transferred", verdict="yes", detail="all came"),
         "leader-killed": Verdict(case="leader-killed", verdict="no", detail="3 missing"),
@@ -125,10 +125,10 @@ def test_products_are_told_by_what_came_while_leaders_changed():
     ]
     page = replace_between(page, PRODUCTS, table)
     del verdicts["leader-killed"]
-    assert product_table({"four": four}, page) == table  # it was run in part: the row stays
+    assert product_table({"four": four}, page) == table  # a partial run keeps the existing row
 
 
-def test_the_page_of_results_has_every_table():
+def test_the_results_page_has_every_table():
     page = results_page(records())
     assert "| 0.50 s, at most 0.90 s |" in page
     assert page.count("| One 1.0 |") == 2
@@ -143,12 +143,12 @@ def test_the_page_of_results_has_every_table():
         "<!-- m: begin --><!-- m: begin --><!-- m: end -->",
     ],
 )
-def test_a_page_without_its_markers_is_refused(text):
+def test_a_page_without_valid_markers_is_rejected(text):
     with pytest.raises(ValueError, match="once each"):
         replace_between(text, "m", "content")
 
 
-def test_only_known_verdicts_are_taken():
+def test_an_unknown_verdict_is_rejected():
     with pytest.raises(ValueError, match="maybe"):
         Verdict(case="pop", verdict="maybe", detail="")
 
@@ -157,13 +157,13 @@ def seen(kind, began, ended, broker=""):
     return Observation(kind=kind, began_ms=began, ended_ms=ended, broker=broker)
 
 
-def test_a_standstill_ends_with_what_began_after_the_kill():
+def test_an_outage_ends_with_an_operation_started_after_the_kill():
     observations = [
-        seen("sent", 990, 1005, "a"),  # under way at the kill
+        seen("sent", 990, 1005, "a"),  # in flight at the kill
         seen("consumed", 990, 1010, "a"),
         seen("failed", 1010, 1400),
         seen("sent", 1410, 1500, "b"),
-        seen("consumed", 1410, 1520, "b"),  # of the group that did not lose its leader
+        seen("consumed", 1410, 1520, "b"),  # from the broker group that kept its leader
         seen("sent", 1520, 1600, "a"),
         seen("consumed", 1520, 4000, "a"),
     ]
@@ -173,7 +173,7 @@ def test_a_standstill_ends_with_what_began_after_the_kill():
         assert standstill(observations[:end], 1000, "a", quiet_ms=2000) is None
 
 
-def test_a_standstill_is_not_over_while_sends_keep_failing():
+def test_an_outage_continues_while_sends_keep_failing():
     observations = [
         seen("sent", 1010, 1100, "b"),
         seen("consumed", 1010, 1200, "a"),
@@ -187,7 +187,7 @@ def test_a_standstill_is_not_over_while_sends_keep_failing():
     assert found.last_failure_ms == 8001
 
 
-def test_teams_are_told_by_who_may_do_what_and_whether_it_was_so():
+def test_the_team_table_shows_expected_permissions_and_results():
     verdicts = {
         case: Verdict(case=case, verdict=verdict, detail="")
         for case, verdict in (("send", "yes"), ("pull", "no"))

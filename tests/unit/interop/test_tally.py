@@ -1,4 +1,4 @@
-"""What a program lost or repeated while leaders changed."""
+"""Tests for counting lost and duplicate messages across leader changes."""
 
 import pytest
 
@@ -44,14 +44,14 @@ FAILED = [{"event": "failed", "text": "c"}]
         ),
     ],
 )
-def test_what_came_is_compared_with_what_was_acknowledged(records, is_exact, verdict, detail):
+def test_consumed_messages_are_compared_with_acknowledged_sends(records, is_exact, verdict, detail):
     for order in ([sent("a", "b"), records], [records, sent("a", "b")]):
         tally = followed(*order, STOPPED)
         found = tally.verdict("one", goes_on=True, is_exact=is_exact)
         assert (found.verdict, found.detail) == (verdict, f"2 acknowledged, {detail}")
 
 
-def test_a_program_goes_on_when_later_messages_come():
+def test_progress_requires_new_messages_after_each_leader_change():
     texts = [str(number) for number in range(2 * GOING_ON)]
     tally = followed(sent(*texts[:GOING_ON]), consumed(*texts[: GOING_ON - 1]))
     assert not tally.goes_on

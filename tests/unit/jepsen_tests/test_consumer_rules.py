@@ -1,4 +1,4 @@
-"""Every anomaly of the rules D1-D10, of committed offsets and of small objects, by hand."""
+"""Example histories for the rules D1-D10, the offset rules and the small-object models."""
 
 from __future__ import annotations
 
@@ -374,7 +374,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_history_is_found_guilty_by_its_rule(name: str) -> None:
+def test_bad_history_violates_the_expected_rule(name: str) -> None:
     records, expected = BAD[name]
     verdict = judged(*records)
     assert expected in rules(verdict)

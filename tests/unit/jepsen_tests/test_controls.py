@@ -1,6 +1,6 @@
-"""Positive controls by edited histories: a valid run is spoiled, the named rule must say so.
+"""Positive controls for the checkers: each edited history must violate the expected rule.
 
-K1, K2, K5 and K8 to K20 of the list of controls; the others need broken builds, not histories.
+Covers K1, K2, K5 and K7 to K20. The other controls need faulty builds, not histories.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def finals(records: list[AnyRecord]) -> list[Read]:
 
 
 def k1_ack_before_quorum() -> list[AnyRecord]:
-    """The leader acknowledged three appends alone and died; the others know nothing of them."""
+    """The leader acknowledged three unreplicated appends and crashed."""
     records = log_run()
     for last in finals(records):
         last.values, last.end = last.values[:5], 5
@@ -46,12 +46,12 @@ def k1_ack_before_quorum() -> list[AnyRecord]:
 
 
 def k2_stale_local_read() -> list[AnyRecord]:
-    """The old leader, cut off, answers from what it had."""
+    """A partitioned former leader serves a stale read."""
     return [*log_run(), read(0, [100, 101], 8, 9, end=2)]
 
 
 def k5_vote_not_persisted() -> list[AnyRecord]:
-    """Two leaders of one term gave one offset away twice."""
+    """Two leaders in one term assigned the same offset."""
     records = log_run()
     finals(records)[1].values[3] = 999
     return [*records, append(999, 6, 8, 3, process=5)]
@@ -65,7 +65,7 @@ def k7_accepted_corruption() -> list[AnyRecord]:
 
 
 def k8_truncating_follower() -> list[AnyRecord]:
-    """A majority lost its tail; later appends took the same offsets."""
+    """A majority lost its log tail, and later appends reused the offsets."""
     records = log_run()
     for last in finals(records):
         last.values = [*last.values[:6], 500, 501]
@@ -81,7 +81,7 @@ def k8_only_one_node() -> list[AnyRecord]:
 
 
 def k9_duplicate_on_retry() -> list[AnyRecord]:
-    """The table of an idempotent producer did not survive the fail-over."""
+    """The idempotent producer's state was lost in a failover."""
     records = log_run()
     for last in finals(records):
         last.values = [*last.values, 100]
@@ -90,7 +90,7 @@ def k9_duplicate_on_retry() -> list[AnyRecord]:
 
 
 def k9_two_attempts() -> list[AnyRecord]:
-    """The same with a new body: one key, two offsets."""
+    """A retry with a different body stored one key at two offsets."""
     return [
         append(1, 0, 1, key="k"),
         append(2, 2, 3, 1, key="k"),
@@ -99,12 +99,12 @@ def k9_two_attempts() -> list[AnyRecord]:
 
 
 def k10_offset_reuse() -> list[AnyRecord]:
-    """An offset given before replication is given again after the fail-over."""
+    """An offset assigned before replication is reassigned after a failover."""
     return [*log_run(), append(777, 20, 21, 4)]
 
 
 def k11_swapped_neighbours() -> list[AnyRecord]:
-    """One node applied two entries in the other order."""
+    """One node applied two entries in reverse order."""
     records = log_run()
     values = finals(records)[1].values
     values[2], values[3] = values[3], values[2]
@@ -112,13 +112,13 @@ def k11_swapped_neighbours() -> list[AnyRecord]:
 
 
 def k11_on_every_node() -> list[AnyRecord]:
-    """All nodes agree, on an order against real time."""
+    """All nodes agree on an order that contradicts real time."""
     first, second = append(1, 0, 1, 1), append(2, 2, 3, 0)
     return [first, second, final([2, 1], 10)]
 
 
 def k12_timeout_reported_as_failure() -> list[AnyRecord]:
-    """The client called an indeterminate append failed."""
+    """The client reported an indeterminate append as failed."""
     records = log_run()
     victim = next(record for record in records if isinstance(record, Append))
     victim.status, victim.offset = "fail", None
@@ -145,7 +145,7 @@ def k13_commit_early() -> list[AnyRecord]:
 
 
 def k14_forgotten_offset() -> list[AnyRecord]:
-    """Offsets were kept on the old leader only: the next owner begins at zero."""
+    """Offsets were stored only on the old leader, so the next owner starts at zero."""
     return [
         meta(commit_window=1),
         *_messages(),
@@ -178,7 +178,7 @@ def k16_rolled_back_delivered() -> list[AnyRecord]:
 
 
 def k16_half_message_visible() -> list[AnyRecord]:
-    """A half message is in the log before anyone decided."""
+    """A half message is visible before its transaction is resolved."""
     return [half(10, 0, 1), final([10], 5)]
 
 
@@ -226,7 +226,7 @@ def test_control_is_caught_by_its_rule(name: str) -> None:
     assert expected <= {rule for rule, _ in rules(verdict)}
 
 
-def test_the_run_that_the_controls_spoil_is_valid() -> None:
+def test_the_unedited_history_is_valid() -> None:
     verdict = judged(*log_run())
     assert (verdict.outcome, verdict.violations, verdict.reasons) == ("valid", [], [])
 
@@ -239,7 +239,7 @@ def reasons(*records: AnyRecord) -> list[str]:
 
 
 @pytest.mark.parametrize("change", [{"bit": False}, {"bit": None}, {"proof": {}}])
-def test_k19_a_fault_that_does_not_bite_proves_nothing(change: dict) -> None:
+def test_k19_an_ineffective_fault_is_inconclusive(change: dict) -> None:
     records = log_run()
     for record in records:
         if isinstance(record, Fault):
@@ -248,13 +248,13 @@ def test_k19_a_fault_that_does_not_bite_proves_nothing(change: dict) -> None:
     assert reasons(*records) == ["no-bite"]
 
 
-def test_k19_a_nemesis_without_any_fault_proves_nothing() -> None:
+def test_k19_a_nemesis_without_faults_is_inconclusive() -> None:
     records = [record for record in log_run() if not isinstance(record, Fault)]
     records[0].acks_in_faults_min = 0
     assert reasons(*records) == ["no-bite"]
 
 
-def test_k20_a_dead_workload_proves_nothing() -> None:
+def test_k20_a_workload_without_acks_is_inconclusive() -> None:
     records: list[AnyRecord] = [log_run()[0], fault(3, 9)]
     records += [append(value, value, value + 1, status="fail") for value in range(9)]
     assert reasons(*records) == ["few-acks", "few-acks"]
@@ -267,7 +267,7 @@ def test_k20_too_few_acknowledgements_while_the_fault_was_active() -> None:
 
 
 @pytest.mark.parametrize("lacking", NODES)
-def test_a_node_that_was_not_read_to_its_end_proves_nothing(lacking: str) -> None:
+def test_an_incomplete_final_read_is_inconclusive(lacking: str) -> None:
     records = log_run()
     kept = [r for r in records if not (isinstance(r, Read) and r.node == lacking)]
     assert reasons(*kept) == ["no-final-read"]
@@ -276,7 +276,7 @@ def test_a_node_that_was_not_read_to_its_end_proves_nothing(lacking: str) -> Non
     assert reasons(*records) == ["no-final-read"]
 
 
-def test_final_reads_may_come_in_pieces() -> None:
+def test_final_reads_may_be_split_into_several_requests() -> None:
     records = log_run()
     pieces: list[AnyRecord] = []
     for at, node in enumerate(NODES):
@@ -286,11 +286,11 @@ def test_final_reads_may_come_in_pieces() -> None:
     assert reasons(*[r for r in records if not isinstance(r, Read)], *pieces) == []
 
 
-def test_a_drain_that_did_not_end_is_not_a_loss() -> None:
+def test_an_unfinished_drain_is_not_reported_as_loss() -> None:
     assert reasons(*_messages(), group(drained=False), *consumed([10])) == ["stuck"]
     assert reasons(*_messages(), group(drained=None), *consumed([10])) == ["no-drain"]
 
 
-def test_values_written_twice_make_a_history_useless() -> None:
+def test_a_value_written_twice_makes_a_history_malformed() -> None:
     again = Send(process=0, topic="t", value=10, inv=0, ret=1, status="ok")
     assert reasons(*_messages(), again) == ["malformed"]

@@ -1,4 +1,4 @@
-"""The history format, its files, and `dledger jepsen check`."""
+"""Tests for the history file format and `dledger jepsen check`."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def write(path: Path, records: list[AnyRecord]) -> Path:
     return path
 
 
-def test_records_come_back_as_written(tmp_path: Path) -> None:
+def test_records_round_trip_through_a_file(tmp_path: Path) -> None:
     records = log_run()
     assert list(read_history(write(tmp_path / "h", records))) == records
 
 
-def test_lines_are_short_and_say_what_they_are() -> None:
+def test_records_are_encoded_compactly_with_a_type_tag() -> None:
     line = json.loads(encode_record(append(5, 1, 2, 0)))
     assert line == {
         "type": "append",
@@ -54,7 +54,7 @@ def test_lines_are_short_and_say_what_they_are() -> None:
     assert isinstance(read, Read) and read.start == 7
 
 
-def test_a_torn_last_line_is_left_out_and_a_torn_inner_line_is_refused(tmp_path: Path) -> None:
+def test_a_torn_line_is_skipped_at_the_end_and_rejected_elsewhere(tmp_path: Path) -> None:
     path = write(tmp_path / "h", log_run())
     whole = path.read_bytes()
     path.write_bytes(whole[:-20])
@@ -68,14 +68,14 @@ def test_a_torn_last_line_is_left_out_and_a_torn_inner_line_is_refused(tmp_path:
     "line",
     [b"[]", b"{}", b'{"type":"nothing"}', b'{"type":"append","value":1}', b"\xff", b"nonsense"],
 )
-def test_a_line_that_is_no_record_is_refused(tmp_path: Path, line: bytes) -> None:
+def test_an_invalid_line_is_rejected(tmp_path: Path, line: bytes) -> None:
     path = tmp_path / "h"
     path.write_bytes(line + b"\n")
     with pytest.raises(HistoryFormatError):
         list(read_history(path))
 
 
-def test_names_and_values() -> None:
+def test_queue_names_parse_and_values_are_unique_and_bounded() -> None:
     assert topic_of(queue_name("orders", "broker-a", 3)) == "orders"
     assert make_value(1, 0) != make_value(0, 1)
     with pytest.raises(ValueError):
@@ -104,7 +104,9 @@ def test_exit_codes_of_check(
     assert capsys.readouterr().out.startswith(verdict.upper())
 
 
-def test_check_of_what_is_no_history(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_fails_on_a_missing_or_invalid_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["jepsen", "check", str(tmp_path / "absent")]) == 2
     (tmp_path / "h").write_text("hello\n")
     assert run(["jepsen", "check", str(tmp_path / "h")]) == 1

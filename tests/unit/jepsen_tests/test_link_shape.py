@@ -1,4 +1,4 @@
-"""What a bad link does to frames."""
+"""Tests for delay, loss, duplication, reordering and corruption on shaped links."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_delay_and_jitter_keep_the_order() -> None:
     assert link.counts["delayed"] == 100
 
 
-def test_loss_duplicates_and_overtaking_happen_as_often_as_asked() -> None:
+def test_loss_duplication_and_reordering_match_the_configured_rates() -> None:
     link, out = shaped(LinkShape(delay_ms=10, loss=0.2, duplicate=0.1, reorder=0.1))
     assert 150 < link.counts["lost"] < 250
     assert 50 < link.counts["duplicated"] < 120
@@ -51,7 +51,7 @@ def test_loss_duplicates_and_overtaking_happen_as_often_as_asked() -> None:
     assert out != sorted(out)
 
 
-def test_damage_touches_one_bit_of_the_payload_of_tcp_only() -> None:
+def test_corruption_flips_one_bit_of_tcp_payloads_only() -> None:
     link, out = shaped(LinkShape(corrupt=1.0), count=50)
     assert link.counts["corrupted"] == 50
     for number, found in enumerate(out):
@@ -63,12 +63,12 @@ def test_damage_touches_one_bit_of_the_payload_of_tcp_only() -> None:
     assert not is_tcp_payload(frame(1)[:60])
 
 
-def test_equal_seeds_give_equal_fates() -> None:
+def test_equal_seeds_give_equal_output() -> None:
     shape = LinkShape(delay_ms=5, jitter_ms=5, loss=0.1, duplicate=0.1, reorder=0.1, corrupt=0.1)
     assert shaped(shape)[1] == shaped(shape)[1]
 
 
-def test_a_link_holds_only_so_many_frames(monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_a_link_drops_frames_when_its_queue_is_full(monkeypatch) -> None:  # type: ignore[no-untyped-def]
     monkeypatch.setattr("jepsen_tests.hosts.link_shape.QUEUED_MAX", 10)
     link = ShapedLink(LinkShape(delay_ms=100), random.Random(SEED))
     for number in range(15):

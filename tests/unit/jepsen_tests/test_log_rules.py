@@ -1,4 +1,4 @@
-"""Every anomaly of the rules C1-C5, by hand; and legal histories that look bad."""
+"""Example histories for the log rules C1-C5: every anomaly, and legal edge cases."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_history_is_found_guilty_by_its_rule(name: str) -> None:
+def test_bad_history_violates_the_expected_rule(name: str) -> None:
     records, expected = BAD[name]
     verdict = judged(*records)
     assert expected in rules(verdict)

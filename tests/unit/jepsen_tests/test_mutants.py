@@ -1,4 +1,4 @@
-"""Mutants: where code can be changed, what is run for each, and that a child notices it."""
+"""Tests for mutation testing: mutant generation, test selection and process isolation."""
 
 import ast
 import importlib.util
@@ -36,7 +36,7 @@ class Table:
 '''
 
 
-def test_each_kind_of_change():
+def test_every_kind_of_mutation_is_generated():
     changes = {mutant.text: mutant for mutant in mutants_of("table.py", SOURCE)}
     assert sorted(changes) == [
         "does `self.size += 1` before `await self.sync()`",
@@ -61,7 +61,7 @@ def test_each_kind_of_change():
 
 @pytest.fixture
 def module(tmp_path):
-    """A module and its path."""
+    """Return a small imported module and its path."""
     path = tmp_path / "lot.py"
     path.write_text(
         "def grade(size):\n    if size > 3:\n        return 'large'\n    return 'small'\n"
@@ -72,7 +72,7 @@ def module(tmp_path):
     return made, str(path)
 
 
-def test_a_mutant_lives_in_its_child_only(module):
+def test_a_mutant_affects_only_its_child_process(module):
     lot, path = module
     [mutant] = mutants_of(path, Path(path).read_text())
 
@@ -89,7 +89,7 @@ def test_a_mutant_lives_in_its_child_only(module):
     assert lot.grade(3) == "small"
 
 
-def test_only_what_runs_a_line_is_run_for_its_mutant(module):
+def test_only_tests_that_cover_the_mutated_line_are_selected(module):
     lot, path = module
     with marking([path]) as marks:
         lot.grade(3)
@@ -111,7 +111,7 @@ def test_only_what_runs_a_line_is_run_for_its_mutant(module):
     assert names == ["quick", "simulation::raft::0"]
 
 
-def test_verdicts_are_kept_and_counted(tmp_path):
+def test_verdicts_are_persisted_and_counted(tmp_path):
     path = "dledger/net/addresses.py"
     results = Results(tmp_path / "verdicts")
     for text, found in (

@@ -1,4 +1,4 @@
-"""What nemeses leave behind when they cannot begin."""
+"""Tests that a nemesis cleans up when it cannot inject its fault."""
 
 import signal
 
@@ -9,7 +9,7 @@ from jepsen_tests.nemeses.processes import stop_all
 
 
 class FakeCluster:
-    """Replicas of which some are dead; remembers who stands still."""
+    """Cluster with some dead replicas that records which replicas are paused."""
 
     def __init__(self, dead: set[str]) -> None:
         self.dead = dead
@@ -22,13 +22,13 @@ class FakeCluster:
         return 7
 
 
-def test_all_are_stopped() -> None:
+def test_stop_all_pauses_every_replica() -> None:
     cluster = FakeCluster(set())
     assert stop_all(cluster, ["a", "b"]) == {"a": 7, "b": 7}
     assert cluster.stopped == {"a", "b"}
 
 
-def test_none_stays_stopped_when_another_fault_has_killed_one() -> None:
+def test_stop_all_resumes_the_others_if_one_replica_is_dead() -> None:
     cluster = FakeCluster({"b"})
     with pytest.raises(HarnessError):
         stop_all(cluster, ["a", "b", "c"])

@@ -1,4 +1,4 @@
-"""When the harness takes a cluster for recovered."""
+"""Tests for the harness's criteria for a recovered cluster."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from jepsen_tests.hosts.recovery import Recovery
 
 
 def group(name, *applied, has_leader=True):
-    """The first replica leads and has applied all that is committed; None does not answer."""
+    """Return a group status led by the first replica. None marks an unresponsive replica."""
     replicas = tuple(
         ReplicaStatus(
             id=f"{name}-{number}",
@@ -29,19 +29,19 @@ def look(*groups):
     return ClusterStatus(nameservers=(), groups=groups)
 
 
-def test_followers_that_trail_a_load_have_recovered():
+def test_followers_that_lag_slightly_under_load_have_recovered():
     recovery = Recovery()
     assert not recovery.is_done(look(group("a", 100, 95, 85)))
     assert recovery.is_done(look(group("a", 130, 125, 115)))
 
 
-def test_a_follower_that_stands_still_has_not():
+def test_a_stalled_follower_has_not_recovered():
     recovery = Recovery()
     for committed in (100, 130, 160):
         assert not recovery.is_done(look(group("a", committed, committed, 99)))
 
 
-def test_what_was_committed_while_a_replica_or_the_leader_was_missing_is_wanted_too():
+def test_the_target_index_is_set_only_once_all_replicas_are_up():
     recovery = Recovery()
     assert not recovery.is_done(look(group("a", 50, 50, 50, has_leader=False)))
     assert not recovery.is_done(look(group("a", 100, 100, None)))

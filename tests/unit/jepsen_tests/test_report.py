@@ -1,4 +1,4 @@
-"""What the harness says about a run: pauses, timeline, matrix, and bodies that show damage."""
+"""Tests for the harness's availability report, timeline, run matrix and message bodies."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def sample() -> tuple[list[object], list[Phase]]:
     return [*acks, lost, fault, leader], phases
 
 
-def test_the_pause_of_a_fault_is_found_with_the_fault() -> None:
+def test_an_ack_gap_is_attributed_to_its_fault() -> None:
     records, phases = sample()
     series = measure(records, phases)  # type: ignore[arg-type]
     assert [(round(gap.ms), gap.faults) for gap in series.gaps] == [(800, ("F1 isolate <leader>",))]
@@ -67,11 +67,11 @@ def test_the_timeline_is_well_formed_and_shows_fault_and_leader() -> None:
     assert "broker-a-0 leads term 1" in text
 
 
-def test_a_run_without_anything_has_a_timeline_too() -> None:
+def test_an_empty_run_has_a_valid_timeline() -> None:
     ElementTree.fromstring(Timeline(measure([], []), []).render())
 
 
-def test_a_damaged_body_is_no_value() -> None:
+def test_a_corrupted_body_is_detected() -> None:
     body = body_of(123_456, 64)
     assert value_of(body) == 123_456
     for at in range(64):
@@ -80,7 +80,7 @@ def test_a_damaged_body_is_no_value() -> None:
         assert str(value_of(bytes(spoiled))).startswith("damaged:")
 
 
-def test_every_fault_family_runs_or_says_what_it_waits_for() -> None:
+def test_every_nemesis_is_registered_and_names_are_parsed() -> None:
     assert [f"F{number}" for number in range(1, 15)] == list(ALL_NAMES)
     assert set(NEMESES) == set(ALL_NAMES)
     assert parse_nemeses("f1, F4,F1") == ["F1", "F4"]
@@ -89,7 +89,7 @@ def test_every_fault_family_runs_or_says_what_it_waits_for() -> None:
         parse_nemeses("F99")
 
 
-def test_a_workload_that_does_not_exist_is_refused() -> None:
+def test_an_unknown_workload_is_rejected() -> None:
     assert find_workload("w1") is WORKLOADS["W1"]
     with pytest.raises(HarnessError, match="no workload W99"):
         find_workload("W99")
@@ -117,7 +117,7 @@ def test_loads_get_shorter_when_earlier_runs_took_too_long() -> None:
     assert matrix.fitted_s(todo, -5) == matrix.LOAD_MIN_S
 
 
-def test_the_worst_run_decides_a_matrix() -> None:
+def test_the_worst_verdict_determines_the_matrix_exit_code() -> None:
     valid = matrix.CellResult(matrix.Cell("W1", ("F1",), 60), "valid", 60.0)
     unknown = matrix.CellResult(matrix.Cell("W1", ("F1",), 60), "unknown", 60.0)
     violated = matrix.CellResult(matrix.Cell("W1", ("F1",), 60), "violated", 60.0)

@@ -1,4 +1,4 @@
-"""When faults begin and how long they are held, on a clock that the test moves."""
+"""Tests for the start times and durations of scheduled faults, on a fake clock."""
 
 import random
 from types import SimpleNamespace
@@ -10,7 +10,7 @@ from jepsen_tests.schedule import CALM_S, OVERTIME_S, QUIET_S, WARM_UP_S, Schedu
 
 
 class Clock:
-    """Stands in for the module `time`; each look at the clock may cost time."""
+    """Fake `time` module in which each clock read advances time by `look_s`."""
 
     def __init__(self, look_s=0.0):
         self.now_s = 100.0
@@ -74,7 +74,7 @@ def play(clock, length_s, count=1, seed=1):
     return nemeses
 
 
-def test_a_fault_is_held_as_long_as_there_is_time(clock):
+def test_a_fault_is_shortened_to_fit_the_remaining_time(clock):
     for seed in range(50):
         clock.now_s = 100.0
         (nemesis,) = play(clock, WARM_UP_S + 3.0 + QUIET_S, seed=seed)
@@ -84,7 +84,7 @@ def test_a_fault_is_held_as_long_as_there_is_time(clock):
         assert clock.now_s == pytest.approx(109.0, abs=CALM_S[1])
 
 
-def test_a_slow_machine_still_has_each_fault_once(clock):
+def test_each_fault_runs_once_even_on_a_slow_machine(clock):
     clock.look_s = 0.1  # every second takes about two
     for seed in range(20):
         clock.now_s = 100.0
@@ -92,7 +92,7 @@ def test_a_slow_machine_still_has_each_fault_once(clock):
         assert (len(first.held), len(second.held)) == (1, 1)
 
 
-def test_no_fault_begins_when_it_is_much_too_late(clock):
+def test_no_fault_starts_after_the_overtime_limit(clock):
     clock.look_s = 2.0
     nemeses = play(clock, 8.0, count=9)
     begun = [began_s for nemesis in nemeses for began_s, _ in nemesis.held]
@@ -100,6 +100,6 @@ def test_no_fault_begins_when_it_is_much_too_late(clock):
     assert max(begun) < 8.0 + OVERTIME_S
 
 
-def test_without_faults_it_only_waits(clock):
+def test_a_schedule_without_nemeses_only_waits(clock):
     assert play(clock, 7.0, count=0) == []
     assert clock.now_s == pytest.approx(107.0)

@@ -1,4 +1,4 @@
-"""Histories of a topic that was deleted and created again: offsets name no place in one log."""
+"""Tests for checking histories of a re-created topic, whose offsets have gaps."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.support.histories import commit, deliver, done, group, judged, meta, 
 
 
 def lives(*, lasting_topics: bool, consumed: tuple[int, ...]) -> list[Record]:
-    """Two lives of a queue with a message each; the second begins at offset 32."""
+    """Return two topic generations with one message each; the second starts at offset 32."""
     records = [meta(lasting_topics=lasting_topics), send(10, 0, 0), send(11, 4, 0), group()]
     for at, value in enumerate(consumed):
         offset = 32 * (value - 10)
@@ -19,11 +19,11 @@ def lives(*, lasting_topics: bool, consumed: tuple[int, ...]) -> list[Record]:
     return records
 
 
-def test_what_lies_between_two_lives_is_not_owed() -> None:
+def test_an_offset_gap_between_generations_is_not_a_loss() -> None:
     assert judged(*lives(lasting_topics=False, consumed=(10, 11))).outcome == "valid"
     assert judged(*lives(lasting_topics=True, consumed=(10, 11))).outcome == "violated"
 
 
-def test_what_was_acknowledged_is() -> None:
+def test_acknowledged_messages_must_still_be_delivered() -> None:
     verdict = judged(*lives(lasting_topics=False, consumed=(10,)))
     assert ("D1", "lost message") in rules(verdict)

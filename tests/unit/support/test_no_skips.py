@@ -1,4 +1,4 @@
-"""With the plugin that CI uses, every way of skipping a test fails the run."""
+"""Tests that the `no_skips` plugin turns every kind of skip into a failure."""
 
 import os
 import subprocess

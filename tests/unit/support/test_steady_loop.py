@@ -1,4 +1,4 @@
-"""The loops of tests that must not notice a machine that stands still."""
+"""Tests that `SteadyLoop` ignores machine stalls but counts scheduled waits."""
 
 import asyncio
 import time
@@ -10,7 +10,7 @@ from dledger.clock import SystemClock
 pytestmark = pytest.mark.usefixtures("steady_time")
 
 
-async def test_a_standstill_ends_no_wait():
+async def test_a_stall_does_not_trigger_timeouts():
     loop, clock = asyncio.get_running_loop(), SystemClock()
     loop_s, clock_s, wall_ms, real_s = loop.time(), clock.monotonic(), clock.wall_ms(), time.time()
     async with asyncio.timeout(0.5):
@@ -22,7 +22,7 @@ async def test_a_standstill_ends_no_wait():
     assert time.time() - real_s > 0.6
 
 
-async def test_what_is_waited_for_counts():
+async def test_scheduled_waits_advance_the_clock():
     loop = asyncio.get_running_loop()
     began, real_s = loop.time(), time.monotonic()
     for _ in range(3):
@@ -34,6 +34,6 @@ async def test_what_is_waited_for_counts():
             await asyncio.Event().wait()
 
 
-async def test_other_threads_have_the_machines_time():
+async def test_other_threads_use_the_system_clock():
     before = time.monotonic()
     assert before <= await asyncio.to_thread(SystemClock().monotonic) <= time.monotonic()

@@ -1,4 +1,4 @@
-"""`dledger jepsen sim` itself: parallel jobs, what it prints and leaves, and its exit codes."""
+"""Tests for `dledger jepsen sim`: parallel jobs, output, result files and exit codes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def children(pid: int) -> list[str]:
     return path.read_text().split() if path.exists() else []
 
 
-def test_parallel_jobs_run_each_seed_once_and_alike() -> None:
+def test_parallel_jobs_run_each_seed_once_and_deterministically() -> None:
     digests: dict[int, str] = {}
     job = Job(layer="raft", first=3, seeds=7, seconds=3.0, jobs=2)
     summary = explore(job, lambda result: digests.setdefault(result.seed, result.digest))
@@ -33,7 +33,7 @@ def test_parallel_jobs_run_each_seed_once_and_alike() -> None:
     assert digests[8] == run_seed(job, 8).digest
 
 
-def test_a_violation_is_told_with_the_command_that_shows_it_again(tmp_path: Path) -> None:
+def test_a_violation_is_reported_with_a_replay_command(tmp_path: Path) -> None:
     command = [*SIM, *EAGER, "--jobs", "2", "--out", str(tmp_path), "--json"]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert ended.returncode == 4, ended.stderr
@@ -61,9 +61,9 @@ def runs(pid: str) -> bool:
         return False
 
 
-# At once: while the workers load their code. Later: mostly in the middle of seeds.
+# 0 s interrupts the workers during import; 1 s usually interrupts them during a seed.
 @pytest.mark.parametrize(("number", "after_s"), [(signal.SIGINT, 0.0), (signal.SIGTERM, 1.0)])
-def test_an_interrupted_exploration_tells_what_it_did_and_leaves_nobody(
+def test_an_interrupted_run_reports_progress_and_leaves_no_workers(
     number: int, after_s: float
 ) -> None:
     if not Path("/proc/self/task").exists():

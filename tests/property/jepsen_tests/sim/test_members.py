@@ -1,4 +1,4 @@
-"""Changes of the group in the simulation, and that doing them the unsafe way is found."""
+"""Tests for simulated membership changes, and for the detection of unsafe rebuilds."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def run(seed: int, settings: Settings) -> Result:
     return run_plan(dataclasses.replace(plan, changes_gap_s=1.0), settings)
 
 
-def test_replicas_leave_and_come_back_under_faults() -> None:
+def test_replicas_are_rebuilt_safely_under_faults() -> None:
     rebuilt = 0
     for seed in range(4):
         result = run(seed, Settings())
@@ -28,20 +28,20 @@ def test_replicas_leave_and_come_back_under_faults() -> None:
 
 
 class AdmitsAnyone(RaftNode):
-    """Does not look at who a peer says it is."""
+    """Node that does not check the identity of its peers."""
 
     def admit(self, peer: Identity) -> None:
         return
 
 
 class TrustingServer(RaftServer):
-    """Runs an `AdmitsAnyone`."""
+    """Server that runs an `AdmitsAnyone` node."""
 
     node_class = AdmitsAnyone
 
 
 class KeepsTheIdentity(Operator):
-    """The old way: an emptied replica comes back under its name, and votes and counts at once."""
+    """Unsafe operator: a wiped replica keeps its identity and votes immediately."""
 
     async def rebuild(self, host: Host, until: float, stay_away_s: float = 0.0) -> None:
         self._world.trace.fault("rebuild", f"{host.name}, as who it was")
@@ -49,7 +49,7 @@ class KeepsTheIdentity(Operator):
         self._world.start(host)
 
 
-def test_a_rebuild_that_keeps_the_identity_is_found() -> None:
+def test_a_rebuild_that_keeps_the_identity_is_detected() -> None:
     found: set[str] = set()
     for seed in range(20):
         settings = Settings(server_class=TrustingServer, operator_class=KeepsTheIdentity)

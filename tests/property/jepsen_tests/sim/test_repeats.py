@@ -1,4 +1,4 @@
-"""One seed decides everything: not the process, its hashes, its memory, or how fast it is."""
+"""Tests that a simulation depends only on its seed, not on hashing, memory layout or speed."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from jepsen_tests.sim.plan import make_plan, plan_for
 from jepsen_tests.sim.raft_layer import RaftServer
 from jepsen_tests.sim.scenario import Layer, Settings, run_plan
 
-# Together, those of the broker layer have everything that clients do, and retention.
+# Together, the broker seeds cover every client feature and retention.
 SEEDS: list[tuple[Layer, tuple[int, ...]]] = [("raft", (3, 8, 24)), ("broker", (50, 430))]
 SECONDS = 6.0
-ASKING_SEED = 68  # a leader with a full disk asks who has room
-# The broker asks for its process number; `SimulatedBroker` exchanges it before anybody sees it.
+ASKING_SEED = 68  # a leader with a full disk queries its peers' free space
+# The broker calls getpid, but `SimulatedBroker` replaces the value before it is used.
 EXCHANGED = "os.getpid by broker/server.py"
 
 ELSEWHERE = """
@@ -53,12 +53,12 @@ def elsewhere(layer: Layer, seeds: tuple[int, ...], hash_seed: str, how: str) ->
         command, capture_output=True, text=True, timeout=200, env=environment, check=True
     )
     digests, tripped, late = json.loads(ended.stdout)
-    # Code that a run loads is that of another moment: a checkout may change meanwhile.
+    # A run must not import lazily: the checkout could have changed since startup.
     assert late == []
     return {int(seed): digest for seed, digest in digests.items()}, tripped
 
 
-def test_the_seeds_have_all_features() -> None:
+def test_the_seeds_cover_all_features() -> None:
     broker_seeds = [seed for layer, seeds in SEEDS if layer == "broker" for seed in seeds]
     plans = [plan_for("broker", make_plan(seed)) for seed in broker_seeds]
     assert any(plan.retention_s for plan in plans)
@@ -66,19 +66,19 @@ def test_the_seeds_have_all_features() -> None:
 
 
 @pytest.mark.parametrize(("layer", "seeds"), SEEDS)
-def test_a_seed_decides_everything(layer: Layer, seeds: tuple[int, ...]) -> None:
-    """Equal fingerprints of all deliveries and events, in other processes with other hashes."""
+def test_a_seed_fully_determines_the_run(layer: Layer, seeds: tuple[int, ...]) -> None:
+    """The digest of all deliveries and events is equal across processes and hash seeds."""
     here = {seed: run_seed(Job(layer=layer, seconds=SECONDS), seed).digest for seed in seeds}
     assert len(set(here.values())) == len(seeds)
     calm, tripped = elsewhere(layer, seeds, "0", "calm")
     assert calm == here
     assert [text for text in tripped if not text.startswith(EXCHANGED)] == []
-    # The other way round, because what one run leaves in its process must not matter to the next.
+    # Reverse the order, to check that no state leaks from one run to the next.
     assert elsewhere(layer, seeds[::-1], "4711", "disturbed")[0] == here
 
 
-def test_how_full_the_real_disk_is_decides_nothing(monkeypatch) -> None:
-    """Replicas ask each other how they are, and the answer names their free space."""
+def test_real_free_disk_space_does_not_affect_the_digest(monkeypatch) -> None:
+    """Replicas request each other's status, which includes the free disk space."""
     asked, digests = [], set()
     status = runtime_info.status_for_tools
     monkeypatch.setattr(runtime_info, "status_for_tools", lambda of: asked.append(1) or status(of))
@@ -91,13 +91,13 @@ def test_how_full_the_real_disk_is_decides_nothing(monkeypatch) -> None:
 
 
 class Unseeded(RaftServer):
-    """A replica whose chance is the machine's."""
+    """Replica with an unseeded random number generator."""
 
     def _make_node(self, log: Any, random_: random.Random) -> Any:
         return super()._make_node(log, random.Random())
 
 
-def test_chance_that_is_not_the_seeds_changes_the_digest() -> None:
+def test_unseeded_randomness_changes_the_digest() -> None:
     plan = make_plan(3, seconds=3.0)
     settings = Settings(server_class=Unseeded)
     assert run_plan(plan, settings).digest != run_plan(plan, settings).digest
@@ -105,7 +105,7 @@ def test_chance_that_is_not_the_seeds_changes_the_digest() -> None:
         assert run_plan(plan).digest == run_plan(plan).digest
 
 
-def test_the_wires_trip_on_the_product_only() -> None:
+def test_tripwires_trigger_only_on_product_code() -> None:
     with tripwires() as tripped:
         SystemClock().wall_ms()
         SystemClock().wall_ms()
@@ -113,7 +113,7 @@ def test_the_wires_trip_on_the_product_only() -> None:
     assert [text.split(":")[0] for text in tripped] == ["time.time_ns by dledger/clock.py"]
 
 
-def test_sets_of_tasks_have_an_order() -> None:
+def test_sets_of_tasks_iterate_in_creation_order() -> None:
     async def main() -> None:
         tasks = [asyncio.ensure_future(asyncio.sleep(0)) for _ in range(5)]
         assert list(set(tasks)) == tasks

@@ -1,6 +1,6 @@
-"""A fixed small part of the simulation: seeds, regressions and controls.
+"""A small fixed sample of simulation seeds, regressions and controls.
 
-Many more seeds: `dledger jepsen sim --seeds 20000 --jobs 2`.
+To run many more seeds: `dledger jepsen sim --seeds 20000 --jobs 2`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def test_seeds_of_the_broker_layer(first: int) -> None:
     assert sum(result.dropped for result in results) > 0, "retention dropped nothing"
 
 
-def test_replicas_that_were_away_install_snapshots() -> None:
+def test_lagging_replicas_install_snapshots() -> None:
     plan = Plan(
         seed=1,
         replicas=3,
@@ -65,14 +65,14 @@ def test_replicas_that_were_away_install_snapshots() -> None:
 
 
 @pytest.mark.parametrize("regression", load_regressions(), ids=lambda found: found.name)
-def test_what_once_failed(regression: Regression) -> None:
+def test_saved_regression_passes(regression: Regression) -> None:
     result = run_plan(regression.plan, Settings(layer=regression.layer))
     assert result.is_valid, f"{regression.why}\n{story(result)}"
 
 
-# `make check-controls` runs the others too, and all from seed 0.
+# `make check-controls` runs all controls, starting from seed 0.
 QUICK_S, QUICK_SEEDS = 20.0, 25
-MORE_SEEDS = 100  # a change of the code moves what a seed does
+MORE_SEEDS = 100  # code changes alter the behaviour of a seed
 
 
 def quick_controls() -> list[str]:
@@ -89,7 +89,7 @@ def test_the_table_has_every_control() -> None:
 
 
 @pytest.mark.parametrize("name", quick_controls())
-def test_a_planted_fault_is_found(name: str) -> None:
+def test_a_planted_fault_is_detected(name: str) -> None:
     seeds, _ = stated()[name]
     layer = CONTROLS[name].layer
     for seed in range(seeds - 1, seeds + MORE_SEEDS):
@@ -100,7 +100,7 @@ def test_a_planted_fault_is_found(name: str) -> None:
     pytest.fail(f"{name} ({CONTROLS[name].text}) survived seeds {seeds - 1} to {seed}")
 
 
-def test_a_seed_keeps_its_faults_beside_the_one_that_is_aimed() -> None:
+def test_adding_a_targeted_fault_keeps_the_other_faults_of_a_plan() -> None:
     plans = [make_plan(seed) for seed in range(400)]
     aimed = [aim(plan) for plan in plans]
     hit = [(one, two) for one, two in zip(plans, aimed, strict=True) if one != two]
@@ -111,7 +111,7 @@ def test_a_seed_keeps_its_faults_beside_the_one_that_is_aimed() -> None:
     assert all(not plan.weights for plan in aimed if not make_plan(plan.seed).weights), "no fault"
 
 
-def test_a_plan_is_swarm_like() -> None:
+def test_plans_vary_their_fault_mix_and_replica_count() -> None:
     plans = [make_plan(seed) for seed in range(200)]
     mixes: Any = {tuple(sorted(plan.weights)) for plan in plans}
     assert len(mixes) > 150

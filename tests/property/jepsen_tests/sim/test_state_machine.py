@@ -1,7 +1,7 @@
-"""Hypothesis chooses the schedule, and shrinks it: rules are operations and faults.
+"""Stateful Hypothesis test of a simulated Raft group, with operations and faults as rules.
 
-One seed, drawn first, decides the noise of the network; everything else is a rule, so that a
-failing example is a short list of steps.
+A seed drawn at the start determines network jitter. Everything else is a rule, so a failure shrinks
+to a short list of steps.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ HOSTS = st.sampled_from([f"r{number}" for number in range(REPLICAS)])
 
 
 class GroupMachine(RuleBasedStateMachine):
-    """Five replicas under a schedule."""
+    """Five replicas driven by a generated schedule."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -102,7 +102,7 @@ class GroupMachine(RuleBasedStateMachine):
 
     @rule(name=HOSTS)
     def stop(self, name: str) -> None:
-        """Ends a replica in order, as `systemctl stop` does."""
+        """Stop a replica gracefully, as `systemctl stop` does."""
         host = self.world.hosts[name]
         process = host.process
         if not serves(host) or process is None:
@@ -137,7 +137,7 @@ class GroupMachine(RuleBasedStateMachine):
 
     @rule(count=st.sampled_from([10, 60]))
     def flood(self, count: int) -> None:
-        """Many large appends: enough for a segment, so that there is something to drop."""
+        """Append enough data to fill a segment, so that compaction has something to drop."""
         for host in self.world.serving():
             self.clients.flood(host, count)
 

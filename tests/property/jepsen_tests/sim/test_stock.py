@@ -1,4 +1,4 @@
-"""pysyncobj as it comes loses entries under nothing but cuts and compaction (K4); ours does not."""
+"""Tests that partitions and compaction lose entries in stock pysyncobj (K4), but not in ours."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CUTS_AND_COMPACTION = {
     "narrow-link": 1.0,
     "heal": 1.5,
 }
-SEEDS = (12, *range(8, 12), *range(13, 20))  # the quickest known one first
+SEEDS = (12, *range(8, 12), *range(13, 20))  # the fastest known failing seed first
 
 
 def run(seed: int, settings: Settings) -> Result:
@@ -34,7 +34,7 @@ def run(seed: int, settings: Settings) -> Result:
     return run_plan(plan, settings)
 
 
-def test_the_stock_library_is_found_guilty_without_any_crash() -> None:
+def test_stock_pysyncobj_loses_entries_without_any_crash() -> None:
     stock = Settings()
     CONTROLS["stock-pysyncobj"].plant(stock)
     for seed in SEEDS:
@@ -48,7 +48,7 @@ def test_the_stock_library_is_found_guilty_without_any_crash() -> None:
     assert ours.acknowledged > 50
 
 
-def test_a_seed_of_the_stock_library_repeats() -> None:
+def test_stock_pysyncobj_runs_are_deterministic() -> None:
     stock = Settings()
     CONTROLS["stock-pysyncobj"].plant(stock)
     assert run(3, stock).digest == run(3, stock).digest

@@ -1,4 +1,4 @@
-"""Whose disks the oracle of the simulation counts, and what it thinks of votes."""
+"""Tests for the simulation oracle's checks of quorums, message storms, votes and terms."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MESSAGE = b"\x40"
 
 
 class Log:
-    """All that the oracle asks of a log; what is appended is durable at once."""
+    """Minimal log for the oracle. Appended entries are durable immediately."""
 
     first_index = 1
     term = 0
@@ -79,14 +79,14 @@ def write(logs: dict[str, Log], names: tuple[str, ...], index: int, term: int, b
         logs[name].append(index, term, body)
 
 
-def test_two_of_the_five_of_the_beginning_are_no_majority(five: Five) -> None:
+def test_two_of_five_initial_voters_are_not_a_majority(five: Five) -> None:
     oracle, logs = five
     write(logs, ("r1", "r3"), 1, 1, MESSAGE)
     oracle.acknowledged(1, logs["r1"])
     assert [found.rule for found in oracle.violations] == ["majority-durable"]
 
 
-def test_two_of_three_voters_are_a_majority_once_the_leader_has_written_so(five: Five) -> None:
+def test_two_of_three_voters_suffice_once_the_leader_logs_the_change(five: Five) -> None:
     oracle, logs = five
     write(logs, ("r1", "r3"), 1, 1, MESSAGE)
     write(logs, ("r3",), 2, 1, configuration(("r0", "r1", "r3"), ("r2", "r4")))
@@ -94,10 +94,10 @@ def test_two_of_three_voters_are_a_majority_once_the_leader_has_written_so(five:
     assert not oracle.violations
 
 
-def test_what_only_another_log_says_of_the_voters_does_not_count(five: Five) -> None:
+def test_a_configuration_only_in_another_log_is_ignored(five: Five) -> None:
     oracle, logs = five
     write(logs, ("r1", "r3"), 1, 2, MESSAGE)
-    write(logs, ("r0",), 1, 1, MESSAGE)  # of a deposed leader
+    write(logs, ("r0",), 1, 1, MESSAGE)  # written by a deposed leader
     write(logs, ("r0",), 2, 1, configuration(("r0", "r1", "r3"), ("r2", "r4")))
     oracle.acknowledged(1, logs["r1"])
     assert [found.rule for found in oracle.violations] == ["majority-durable"]
@@ -114,32 +114,32 @@ def test_learners_do_not_count(five: Five) -> None:
     assert [found.rule for found in oracle.violations] == ["majority-durable"]
 
 
-def test_a_leader_owes_what_was_stored_before_its_term_and_not_what_came_after(five: Five) -> None:
+def test_a_leader_needs_only_entries_committed_before_its_term(five: Five) -> None:
     oracle, logs = five
     write(logs, ("r0", "r1", "r4"), 1, 1, MESSAGE)
     oracle.acknowledged(1, logs["r0"])
     write(logs, ("r2", "r3", "r4"), 2, 3, MESSAGE)
     oracle.acknowledged(2, logs["r4"])
-    oracle.serving("r1#1", "r1", 2, None, logs["r1"])  # it stood still while r4 was elected
+    oracle.serving("r1#1", "r1", 2, None, logs["r1"])  # r1 was paused while r4 was elected
     assert not oracle.violations
     oracle.serving("r1#1", "r1", 4, None, logs["r1"])
     assert [found.rule for found in oracle.violations] == ["leader-complete"]
 
 
-def test_only_who_may_have_confirmed_an_entry_has_to_keep_it(five: Five) -> None:
+def test_only_replicas_that_may_have_acked_an_entry_must_keep_it(five: Five) -> None:
     oracle, logs = five
     write(logs, NAMES, 2, 1, MESSAGE)
     for name in ("r0", "r1", "r2"):
         logs[name].term = 3
     oracle.applied("r0#1", 0, [Entry(2, 1, MESSAGE)])
-    logs["r4"].term = 2  # it still follows the leader before, who lacks the entry
+    logs["r4"].term = 2  # still follows the previous leader, which lacks the entry
     logs["r4"].truncate_from(2)
     assert not oracle.violations
     logs["r1"].truncate_from(2)
     assert [found.rule for found in oracle.violations] == ["committed-dropped"]
 
 
-def test_replicas_do_not_flood_each_other(five: Five) -> None:
+def test_too_many_messages_to_one_peer_are_a_storm(five: Five) -> None:
     oracle, _ = five
     for _ in range(MESSAGES_MAX - 1):
         oracle.sent("r0", "r1")
@@ -149,9 +149,9 @@ def test_replicas_do_not_flood_each_other(five: Five) -> None:
     assert [found.rule for found in oracle.violations] == ["storm"]
 
 
-def test_entries_that_are_sent_once_are_no_flood_but_again_they_are(five: Five) -> None:
+def test_only_resent_entries_count_towards_a_storm(five: Five) -> None:
     oracle, _ = five
-    oracle.sent("r0", "r1", 2 * MESSAGES_MAX)  # before it knows how much the other lacks
+    oracle.sent("r0", "r1", 2 * MESSAGES_MAX)  # a probe, before the peer's position is known
     for violations in ([], ["storm"]):
         for previous in range(1, MESSAGES_MAX + 1):
             oracle.sent("r0", "r1", previous)
@@ -172,7 +172,7 @@ def test_a_replica_votes_once_in_a_term(five: Five) -> None:
     ("term", "voted_for", "is_kept"),
     [(2, "r1", True), (3, None, True), (2, None, False), (2, "r2", False), (1, "r1", False)],
 )
-def test_a_restart_forgets_no_vote(
+def test_a_vote_must_survive_a_restart(
     five: Five, term: int, voted_for: str | None, *, is_kept: bool
 ) -> None:
     oracle, logs = five
@@ -181,13 +181,13 @@ def test_a_restart_forgets_no_vote(
     log.term, log.voted_for = term, voted_for
     oracle.opened("r0#2", "r0", log, is_damaged=False)
     assert [found.rule for found in oracle.violations] == ([] if is_kept else ["vote-lost"])
-    oracle.forget("r0")  # it is somebody else from now on
+    oracle.forget("r0")  # r0 has a new identity from here on
     oracle.voted("r0", 2, "r2")
     assert len(oracle.violations) == (not is_kept)
 
 
 @pytest.mark.parametrize(("has_halted", "rules"), [(False, ["term-falls"]), (True, [])])
-def test_a_term_counts_after_a_restart_unless_the_replica_halted_over_it(has_halted, rules) -> None:
+def test_a_term_may_fall_on_restart_only_if_the_replica_halted(has_halted, rules) -> None:
     oracle = Oracle(SimpleNamespace(time=lambda: 0.0), 0.0, NAMES)
     for process, term, stopped in (("r0#1", 3, False), ("r0#1", 5, has_halted), ("r0#2", 3, False)):
         node = SimpleNamespace(term=term, commit_index=0, applied_index=0, _stopped=stopped)

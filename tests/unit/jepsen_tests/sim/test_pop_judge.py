@@ -1,4 +1,4 @@
-"""What the simulation's judge of pops says to histories that must not be."""
+"""Tests for the simulation's checks of pop receipt handles."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def judge_with(found: list[str]) -> Judge:
     return Judge(violated=lambda rule, _text: found.append(rule), in_order=False)
 
 
-def test_an_old_handle_must_not_end_the_next_delivery() -> None:
+def test_a_stale_handle_must_not_ack_the_next_delivery() -> None:
     found: list[str] = []
     judge = judge_with(found)
     judge.given(PLACE, 1.0, 1.1, 1.0)
@@ -24,18 +24,18 @@ def test_an_old_handle_must_not_end_the_next_delivery() -> None:
     assert found == ["P5"]
 
 
-def test_an_old_handle_may_tell_that_a_message_is_done_with() -> None:
+def test_a_stale_handle_may_succeed_if_the_message_is_already_acked() -> None:
     found: list[str] = []
     judge = judge_with(found)
     judge.given(PLACE, 1.0, 1.1, 1.0)
-    judge.ending(PLACE)  # somebody acknowledges it right now
+    judge.ending(PLACE)  # a concurrent ack is in flight
     judge.ended_by_old(PLACE, 1.2, 1.3)
     judge.acknowledged(PLACE, 1.4)
     judge.ended_by_old(PLACE, 1.5, 1.6)
     assert found == []
 
 
-def test_an_old_handle_is_not_judged_when_the_message_may_be_visible() -> None:
+def test_a_stale_handle_is_not_checked_if_the_message_may_be_visible() -> None:
     found: list[str] = []
     judge = judge_with(found)
     judge.given(PLACE, 1.0, 1.1, 1.0)
