@@ -1,11 +1,11 @@
-"""A backup of a group under load, and another cluster made from it: time, space, nothing missing.
+"""Time, disk space and completeness of a backup under load and of its restore.
 
     .venv/bin/python benchmarks/backup.py --gb 10
 
-Three replicas hold so much. While they are backed up, a producer goes on and a group consumes what
-it sends; then what has come meanwhile is added to the backup. A cluster of one replica, on other
-ports, begins from it. It must hold every message that was acknowledged before the backup began, and
-the group must be at least where it was then. Exit code: 0, or 4 if something is missing.
+Three replicas are filled to the given size and backed up while a producer and a consumer run. An
+incremental backup follows. A single-replica cluster on other ports is then restored from the
+backup. It must contain every message acknowledged before the backup began, and the committed offset
+must not be lower than it was then. Exit code: 0, or 4 if data is missing.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PAUSE_S = 0.002
 
 
 class Traffic:
-    """Sends numbers, one after the other, and lets a group consume them."""
+    """Background load: a sequential producer of numbered messages and a consumer."""
 
     def __init__(self, nameserver: str) -> None:
         self.acknowledged = 0
@@ -78,7 +78,7 @@ class Traffic:
 
 
 def dledger(*arguments: object) -> tuple[Any, float]:
-    """Runs a command; returns what it prints as JSON, and the seconds it took."""
+    """Run a CLI command and return its JSON output and its duration in seconds."""
     begun = time.monotonic()
     command = [sys.executable, "-m", "cli", *map(str, arguments), "--json"]
     done = subprocess.run(command, check=True, stdout=subprocess.PIPE)
@@ -86,20 +86,20 @@ def dledger(*arguments: object) -> tuple[Any, float]:
 
 
 def size_gb(folder: Path) -> float:
-    """Returns what a folder takes of the disk."""
+    """Return the disk usage of a folder in GB."""
     blocks = sum(path.lstat().st_blocks for path in folder.rglob("*"))
     return round(blocks * 512 / 1e9, 2)
 
 
 def offset(nameserver: str) -> int:
-    """Returns where the group is."""
+    """Return the consumer group's committed offset."""
     with PullConsumer(GROUP, nameserver=nameserver) as consumer:
         [queue] = consumer.queues(TOPIC)
         return consumer.committed(queue) or 0
 
 
 def numbers(nameserver: str, stop: int) -> set[int]:
-    """Reads the numbers that a cluster holds, up to one at least."""
+    """Read the stored message numbers until `stop` or the end of the queue is reached."""
     found: set[int] = set()
     with PullConsumer("checker", nameserver=nameserver) as consumer:
         [queue] = consumer.queues(TOPIC)
@@ -112,7 +112,7 @@ def numbers(nameserver: str, stop: int) -> set[int]:
 
 
 def run(gigabytes: float, directory: Path) -> dict[str, Any]:
-    """Returns the figures."""
+    """Fill, back up and restore a cluster, and return the measurements."""
     backup, old, new = directory / "backup", directory / "old", directory / "new"
     found: dict[str, Any] = {}
     with LocalCluster(old, ClusterSpec(replicas=3, port_base=free_port_base(8))) as cluster:
@@ -147,7 +147,7 @@ def run(gigabytes: float, directory: Path) -> dict[str, Any]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--gb", type=float, default=10.0, help="of messages, on each replica")
+    parser.add_argument("--gb", type=float, default=10.0, help="GB of messages on each replica")
     options = parser.parse_args()
     machine = facts()
     with tempfile.TemporaryDirectory(prefix="dledger-backup-") as name:

@@ -1,11 +1,12 @@
-"""Tasks per second with Celery on dledger, Redis and RabbitMQ, in turns.
+"""Celery task throughput on dledger, Redis and RabbitMQ.
 
     python benchmarks/celery_tasks.py [--rounds 3] [--tasks 5000] [BROKER ...]
 
-For each broker and round, one process calls `apply_async` for an empty task, from one thread and
-from eight; then a worker works off what waits, once with two processes and once with two threads.
-A worker's time begins when it has done a tenth. All else in Celery is as it is by default. Prints
-every round, and a table of medians, with each broker's ratio to dledger in the same round.
+For each broker and round, one process calls `apply_async` for an empty task, first from one thread
+and then from eight. A worker then drains the backlog, once with two processes and once with two
+threads. Its timing starts after a tenth of the tasks. All other Celery settings are defaults. The
+output lists every round, then the medians and the ratio of dledger to each broker in the same
+round.
 """
 
 from __future__ import annotations
@@ -44,18 +45,18 @@ _NUMBER: Final = struct.Struct("<Q")
 Figures = dict[str, float]
 
 
-# --- the application, in the processes that send and work -----------------------------------------
+# --- Celery application (sender and worker processes) ---
 
 
 class Count:
-    """How many tasks this process has done, in a file that others can read meanwhile."""
+    """Per-process count of completed tasks, in a file that other processes can read."""
 
     def __init__(self) -> None:
         self._pid = 0
         self._lock = threading.Lock()
 
     def add(self) -> None:
-        """Counts one."""
+        """Count one completed task."""
         with self._lock:
             if self._pid != os.getpid():  # forked
                 self._pid, self._done = os.getpid(), 0
@@ -74,12 +75,12 @@ app.conf.update(json.loads(os.environ.get("CELERY_TASKS_SETTINGS", "{}")))
 
 @app.task(name="nothing", ignore_result=True)  # type: ignore[untyped-decorator]
 def nothing() -> None:
-    """Does nothing but count."""
+    """Increment the task counter."""
     count.add()
 
 
 def send(tasks: int) -> Figures:
-    """Sends tasks one after the other, then as many from several threads."""
+    """Send `tasks` tasks from one thread, then as many from several threads."""
     for _ in range(WARM_UP):
         nothing.apply_async()
     with ThreadPoolExecutor(SENDERS) as threads:
@@ -88,7 +89,7 @@ def send(tasks: int) -> Figures:
             for _ in range(tasks // SENDERS):
                 nothing.apply_async()
 
-        list(threads.map(send_share, range(SENDERS)))  # opens their connections
+        list(threads.map(send_share, range(SENDERS)))  # open each thread's connection
         found = _measured("send", tasks, lambda: [nothing.apply_async() for _ in range(tasks)])
         found |= _measured(
             f"send, {SENDERS} threads", tasks, lambda: list(threads.map(send_share, range(SENDERS)))
@@ -108,13 +109,13 @@ def _measured(name: str, tasks: int, work: Callable[[], object]) -> Figures:
 
 @dataclass(frozen=True)
 class Broker:
-    """One that is measured."""
+    """URL and Celery settings of a broker under test."""
 
     url: str
     settings: Mapping[str, Any] = field(default_factory=dict)
 
     def environment(self, counts: Path) -> dict[str, str]:
-        """What a process of the application is told."""
+        """Return the environment for a sender or worker process."""
         return os.environ | {
             "CELERY_TASKS_BROKER": self.url,
             "CELERY_TASKS_SETTINGS": json.dumps(dict(self.settings)),
@@ -136,7 +137,7 @@ BROKERS: Final = {
 
 @contextmanager
 def running(names: list[str], place: Path) -> Iterator[dict[str, Broker]]:
-    """Starts the brokers; all run all the time."""
+    """Start the named brokers and keep them all running for the whole block."""
     from interop.celery.servers import Dledger, RabbitMQ, Redis
 
     found = {}
@@ -160,7 +161,7 @@ def running(names: list[str], place: Path) -> Iterator[dict[str, Broker]]:
 
 
 def measure(broker: Broker, tasks: int, place: Path) -> Figures:
-    """Returns the figures of one broker."""
+    """Measure send and worker throughput on one broker."""
     figures: Figures = {}
     for pool in ("prefork", "threads"):
         command = [sys.executable, __file__, "--send", str(tasks)]
@@ -173,7 +174,7 @@ def measure(broker: Broker, tasks: int, place: Path) -> Figures:
 
 
 def work(broker: Broker, pool: str, waiting: int, place: Path) -> Figures:
-    """Returns how quickly a worker does what waits."""
+    """Return the rate and CPU time per task of a worker that drains the backlog."""
     with tempfile.TemporaryDirectory(dir=place) as name:
         counts = Path(name)
         command = [sys.executable, "-W", "ignore", "-m", "celery", "-q", "-A", "celery_tasks"]
@@ -196,7 +197,7 @@ def work(broker: Broker, pool: str, waiting: int, place: Path) -> Figures:
 
 
 def _wait(counts: Path, wanted: int, worker: subprocess.Popen[bytes]) -> tuple[int, float, float]:
-    """Waits until so many are done; returns how many, when, and the worker's processor time."""
+    """Wait for `wanted` completed tasks. Return the count, time and worker CPU time."""
     changed_s, seen = time.monotonic(), -1
     while True:
         done = sum(int.from_bytes(file.read_bytes(), "little") for file in counts.iterdir())
@@ -207,12 +208,12 @@ def _wait(counts: Path, wanted: int, worker: subprocess.Popen[bytes]) -> tuple[i
         if done != seen:
             changed_s, seen = now_s, done
         if now_s > changed_s + STOP_S or worker.poll() is not None:
-            raise RuntimeError(f"the worker has done {done} of {wanted} tasks and no more")
+            raise RuntimeError(f"the worker stalled or exited after {done} of {wanted} tasks")
         time.sleep(0.005)
 
 
 def table(rounds: list[dict[str, Figures]]) -> str:
-    """Returns medians, and ratios to dledger within the rounds."""
+    """Return a Markdown table of medians and of per-round ratios to dledger."""
     names = list(rounds[0])
     lines = ["| tasks/s | " + " | ".join(names) + " |", "|---" * (len(names) + 1) + "|"]
     for row in rounds[0][names[0]]:
@@ -229,7 +230,9 @@ def table(rounds: list[dict[str, Figures]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("brokers", nargs="*", metavar="BROKER", help=f"of {', '.join(BROKERS)}")
+    parser.add_argument(
+        "brokers", nargs="*", metavar="BROKER", help=(f"any of {', '.join(BROKERS)} (default: all)")
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tasks", type=int, default=5000)
     parser.add_argument("--send", type=int, help=argparse.SUPPRESS)

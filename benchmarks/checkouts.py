@@ -1,4 +1,4 @@
-"""Other versions of dledger: unpacked from the history, and run by their own command line."""
+"""Helpers that unpack another dledger version from Git and run it through its own CLI."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cli.cluster import free_port_base
 
 
 def unpack(commit: str, folder: Path) -> Path:
-    """Puts the files of a commit into a folder, and returns it."""
+    """Extract the files of a commit into `folder` and return the folder."""
     command = ["git", "-C", str(ROOT), "archive", commit]
     archive = subprocess.run(command, capture_output=True, check=True).stdout
     folder.mkdir(exist_ok=True)
@@ -25,19 +25,19 @@ def unpack(commit: str, folder: Path) -> Path:
 
 
 class Side:
-    """One checkout with its cluster of three replicas, which runs within `with`."""
+    """Context manager that runs a three-replica cluster from one checkout."""
 
     def __init__(self, name: str, checkout: Path, directory: Path) -> None:
         self.name = name
         self._environment = os.environ | {"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}
-        self._environment.pop("DLEDGER_NAMESERVER", None)  # only its own cluster
+        self._environment.pop("DLEDGER_NAMESERVER", None)  # never use another cluster
         self._directory = directory
         self._pids: list[int] = []
 
     def __enter__(self) -> Self:
         self._directory.mkdir()
         self._run("up", "--detach", "--replicas", "3", "--port-base", str(free_port_base(20)))
-        # Every version names its data directory to the processes that it starts.
+        # Every version puts the data directory on its servers' command lines.
         told = f"{self._directory}/".encode()
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
@@ -49,7 +49,7 @@ class Side:
         self._run("down")
 
     def bench(self, case: str, messages: int, *options: str) -> dict[str, Any]:
-        """Returns what `dledger bench` says, and the processor time `client_s` and `servers_s`."""
+        """Return the result of `dledger bench`, plus CPU times `client_s` and `servers_s`."""
         client_s, servers_s = _children_s(), processor_s(*self._pids)
         said = self._run("bench", case, "--messages", str(messages), "--json", *options)
         return json.loads(said)[0] | {

@@ -1,13 +1,14 @@
-"""What `dledger bench` says of this checkout and of another one, in turns.
+"""Interleaved comparison of `dledger bench` on this checkout and on another.
 
-    python benchmarks/compare_checkouts.py OTHER [--rounds 10] [--messages 100000] [CASE ...]
+    python benchmarks/compare_checkouts.py OTHER [--rounds 10] [CASE ...]
 
-OTHER is a checkout, run by this Python. It has two clusters, this one has one, of three replicas
-each; all run all the time. Each is measured by its own client, right after the others, so
-that the machine's moods are those of all. Prints each round, and the ratios to OTHER's first
-cluster: messages a second, and processor time a message, of the client and of the servers; each as
-its median with the bounds that 95 of 100 repetitions would keep to. The ratios of `control`,
-OTHER's second cluster, say what such a figure is worth.
+OTHER is a checkout, run by this interpreter. Three clusters of three replicas run throughout: two
+from OTHER and one from this checkout. Each is measured with its own client, back to back, so that
+machine noise affects all alike.
+
+The output lists each round, then the ratios to OTHER's first cluster for message rate and for
+client and server CPU time per message. Each ratio is a median with a 95% confidence interval. The
+ratios of `control`, OTHER's second cluster, show the noise.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from benchmarks.checkouts import Side
 
 HERE = Path(__file__).resolve().parents[1]
 CASES = ("send", "read")
-CLUSTERS_ROUNDS_MAX = 10  # then new ones take their place: a round leaves 1 GB on the disk
+CLUSTERS_ROUNDS_MAX = 10  # then the clusters are recreated: a round writes 1 GB
 
 Measured = dict[str, float]
 
@@ -57,7 +58,7 @@ def main() -> None:
 
 @contextmanager
 def _clusters(other: Path) -> Iterator[list[Side]]:
-    """Runs one of each side; their data go with them."""
+    """Run the three clusters and delete their data on exit."""
     with tempfile.TemporaryDirectory(prefix="dledger-turns-") as name, ExitStack() as stack:
         sides = []
         for side, checkout in (("other", other), ("this", HERE), ("control", other)):
@@ -68,7 +69,7 @@ def _clusters(other: Path) -> Iterator[list[Side]]:
 def _in_turns(
     case: str, sides: list[Side], rounds: int, messages: int
 ) -> Iterator[dict[str, Measured]]:
-    for number in range(rounds + 1):  # the first one warms up
+    for number in range(rounds + 1):  # round 0 is a warm-up
         first = number % len(sides)
         order = sides[first:] + sides[:first]
         found = {side.name: _measure(side, case, messages) for side in order}
@@ -78,7 +79,7 @@ def _in_turns(
 
 
 def _measure(side: Side, case: str, messages: int) -> Measured:
-    """Returns messages a second, and the processor time of a message in microseconds."""
+    """Return the message rate and the CPU time per message in microseconds."""
     found = side.bench(case, messages)
     return {
         "rate": found["messages_per_s"],
@@ -88,7 +89,7 @@ def _measure(side: Side, case: str, messages: int) -> Measured:
 
 
 def _middle(ratios: list[float]) -> list[float]:
-    """Returns the median, and between which two it lies in 95 of 100 samples drawn from these."""
+    """Return the median and the bounds of its 95% bootstrap confidence interval."""
     draw = random.Random(1)
     drawn = sorted(median(draw.choices(ratios, k=len(ratios))) for _ in range(2000))
     return [round(value, 3) for value in (median(ratios), drawn[50], drawn[-50])]

@@ -1,9 +1,9 @@
-"""What the web console costs: 1,000 topics, 2,000 consumer groups, ten open pages.
+"""Cost of the web console with 1,000 topics, 2,000 consumer groups and ten open pages.
 
     PYTHONPATH=. .venv/bin/python benchmarks/console.py DIRECTORY
 
-Prints how long the start page takes, and what share of a core each broker uses with and without
-the pages. Three minutes.
+Prints the load time of the start page and each broker's CPU usage with and without the open pages.
+Takes three minutes.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ REFRESH_S, MEASURED_S = 5.0, 60.0
 
 
 async def fill(nameserver):
-    """Makes topics and groups; each group has offsets, and half of them a backlog."""
+    """Create topics and consumer groups with offsets. Half of the groups have lag."""
     async with AsyncAdmin(nameserver=nameserver) as admin:
         turns = asyncio.Semaphore(64)
 
@@ -48,13 +48,13 @@ async def fill(nameserver):
 
 
 def used_s(pid):
-    """Processor time of a process."""
+    """Return the CPU time of a process in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def shares(pids, work):
-    """Does something; returns what percentage of a core each process used meanwhile."""
+    """Run `work` and return each process's CPU usage, in percent of a core."""
     begun, before = time.monotonic(), [used_s(pid) for pid in pids]
     work()
     took_s = time.monotonic() - begun

@@ -1,10 +1,10 @@
-"""From the web console's start page to the reason why a message is stuck: clicks and seconds.
+"""Clicks and seconds needed to find out in the web console why a message is stuck.
 
     PYTHONPATH=. .venv/bin/python benchmarks/console_clicks.py
 
-Makes six stuck messages, each with another cause, and looks for each in Chromium: by the links of
-its consumer group or topic, and by its key. The seconds are those of the pages, without a reader's.
-A minute; ends with an error if a cause takes more than three clicks.
+Creates six stuck messages with different causes. Finds each in Chromium from the start page, once
+through the links of its consumer group or topic and once by its key. Times cover page loads only,
+not reading. Takes a minute, and fails if a cause needs more than three clicks.
 """
 
 import sys
@@ -26,7 +26,7 @@ def main():
         served(cluster.nameserver) as address,
         looking(chromium, address) as page,
     ):
-        page.goto("/")  # until the group that leaves a message out has passed it
+        page.goto("/")  # wait until the filtering consumer group has skipped its message
         page.get_by_role("cell").filter(has_text="keeps up").wait_for()
         for key in CAUSES:
             walks = by_links(page, key), by_key(page, key)

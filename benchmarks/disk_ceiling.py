@@ -1,12 +1,11 @@
-"""The ceiling of this machine: the same bytes to two peers, fdatasynced, with nothing around them.
+"""The "limit program": this machine's upper bound for replicated, synced writes.
 
-One process writes groups of bytes to its own file and over sockets to two other processes that
-write them to theirs. A group counts when a majority, the own file among it, is fdatasynced. No
-broker, no Raft, no parsing, no messages: what a replicated broker with the same durability cannot
-exceed.
+    .venv/bin/python benchmarks/disk_ceiling.py --megabytes 500 --group-bytes 65536
 
-    .venv/bin/python benchmarks/disk_ceiling.py --megabytes 500 --group-bytes 65536 --window-bytes
-    1048576
+One process writes groups of bytes to its own file and sends them to two peer processes, which write
+them to theirs. A group is committed when a majority, including the sender, has called fdatasync.
+There is no Raft, parsing or message format, so a replicated broker with the same durability cannot
+be faster.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ READ_BYTES = 1 << 20
 
 
 def sink(listener: socket.socket, directory: str, name: str) -> None:
-    """A peer: receives, writes, syncs all that has arrived, confirms the total."""
+    """Run a peer: receive, write, sync, and acknowledge the total byte count."""
     connection, _ = listener.accept()
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     descriptor = os.open(Path(directory, name), os.O_RDWR | os.O_CREAT)
@@ -38,14 +37,14 @@ def sink(listener: socket.socket, directory: str, name: str) -> None:
         os.pwrite(descriptor, buffer[:size], total % (FILE_BYTES - READ_BYTES))
         os.fdatasync(descriptor)
         total += size
-        # The source leaves as soon as the other peer has confirmed everything.
+        # The source may disconnect once the other peer has acknowledged everything.
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
             connection.sendall(total.to_bytes(8, "big"))
     os.close(descriptor)
 
 
 class Source:
-    """The leader of this play: own file, two peers, a window."""
+    """The leader: writes its own file and replicates to the peers within a window."""
 
     def __init__(self, directory: str, peers: list[socket.socket]) -> None:
         self.descriptor = os.open(Path(directory, "own"), os.O_RDWR | os.O_CREAT)
@@ -58,7 +57,7 @@ class Source:
         self.changed = threading.Condition()
 
     def committed(self) -> int:
-        """What the source and as many peers as make a majority with it have on disk."""
+        """Return the number of bytes synced by a majority that includes the source."""
         needed = (len(self.peers) + 1) // 2
         if not needed:
             return self.durable
@@ -121,7 +120,7 @@ class Source:
             self.changed.notify_all()
         seconds = time.perf_counter() - started
         threads[0].join()
-        os.close(self.descriptor)  # a file that is open keeps its space when it is removed
+        os.close(self.descriptor)  # a deleted file keeps its disk space while it is open
         return seconds, latencies
 
     def _note(self, sent_at: list[tuple[int, float]], latencies: list[float]) -> None:
@@ -133,7 +132,7 @@ class Source:
 def measure(
     megabytes: int, group_bytes: int, window_bytes: int, replicas: int = 3
 ) -> dict[str, float]:
-    """Runs the program once in a temporary directory, which takes 1 GiB for each replica."""
+    """Run once in a temporary directory. Needs 1 GiB of disk per replica."""
     with tempfile.TemporaryDirectory(prefix="dledger-limit-") as directory:
         listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(replicas - 1)]
         processes = [

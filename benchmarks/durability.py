@@ -1,9 +1,9 @@
-"""What durability adds to a lone send, beside what three syncs at the same time take.
+"""Latency that syncing adds to a single send, compared with three concurrent fdatasyncs.
 
     python benchmarks/durability.py [--rounds 5]
 
-Each round starts a cluster with `flush = "sync"` and one with "async", which get sends in turns.
-Then three processes each append 1 KiB to an allocated file and sync it, again and again.
+Each round starts one cluster with `flush = "sync"` and one with "async", and alternates sends
+between them. Three processes then each append 1 KiB to a preallocated file and sync it, repeatedly.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SIZE = 1024
 
 
 def sync_ms(count: int) -> float:
-    """Returns the median time of an `fdatasync`."""
+    """Return the median duration of an `fdatasync`."""
     seconds = []
     with tempfile.TemporaryFile(buffering=0) as file:
         os.posix_fallocate(file.fileno(), 0, count * SIZE)
@@ -43,7 +43,7 @@ def sync_ms(count: int) -> float:
 
 
 def send_ms(*flushes: str) -> list[float]:
-    """Returns the median time of a send for each setting."""
+    """Return the median send latency for each flush setting."""
     with tempfile.TemporaryDirectory(prefix="dledger-durability-") as place, ExitStack() as stack:
         clusters = []
         for flush in flushes:
@@ -55,7 +55,7 @@ def send_ms(*flushes: str) -> list[float]:
 
 
 def measure() -> tuple[float, float, float]:
-    """Returns a send with and without its sync, and an `fdatasync` beside two others, in ms."""
+    """Return synced send, unsynced send and concurrent `fdatasync` latency, in ms."""
     synced, unsynced = send_ms("sync", "async")
     with Pool(3) as pool:
         return synced, unsynced, median(pool.map(sync_ms, [COUNT] * 3))

@@ -1,10 +1,11 @@
-"""What the embedded cluster leaves behind, however its process ends: nothing.
+"""Leak check for the embedded cluster under different ways of exiting.
 
-    python benchmarks/embedded_cluster.py --runs 200 [xdist] [asyncio] [interrupted] [failing]
+    python benchmarks/embedded_cluster.py --runs 200 [KIND ...]
 
-Runs it under pytest-xdist, under pytest-asyncio (or in a plain event loop without it), with a
-Ctrl-C at some moment, and with a start that fails; counts what is left after each run: processes,
-threads of servers, ports that cannot be bound, folders. Ends with 1 if there is anything.
+The cluster runs under pytest-xdist (`xdist`), under pytest-asyncio or else a plain event loop
+(`asyncio`), with a Ctrl-C at a random time (`interrupted`), and with a failing start (`failing`).
+After each run the leaked processes, server threads, ports and folders are counted. Exit code 1
+means that something leaked.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from collections import Counter
 from importlib.util import find_spec
 from pathlib import Path
 
-_STRANGER_S = 30.0  # any connection of this machine may be given a port that was let go
+_STRANGER_S = 30.0  # an unrelated connection may briefly take a released port
 
-# Every program says which ports its servers have and, at its end, how many of their threads it has.
+# Each program records its server ports and, at exit, its remaining server threads.
 _NOTES = """
 import os, threading
 from pathlib import Path
@@ -100,7 +101,9 @@ KINDS = ("xdist", "asyncio", "interrupted", "failing")
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"of {', '.join(KINDS)}")
+    parser.add_argument(
+        "kinds", nargs="*", metavar="KIND", help=(f"any of {', '.join(KINDS)} (default: all)")
+    )
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
     good = True
@@ -118,7 +121,7 @@ def main() -> int:
 
 
 def run(kind: str, folder: Path) -> Counter[str]:
-    """Runs one program in a folder; returns what is left of it."""
+    """Run one program in `folder` and return its leak counts."""
     command = _prepare(kind, folder)
     notes, temporary = folder / "notes", folder / "tmp"
     notes.mkdir()
@@ -146,7 +149,7 @@ def run(kind: str, folder: Path) -> Counter[str]:
         os.killpg(process.pid, 0)
         left["processes"] = 1
     if kind in ("xdist", "asyncio") and not _lines(notes / "ports"):
-        left["failed"] = 1  # it ran no cluster
+        left["failed"] = 1  # no cluster was started
     left["threads"] = len(_lines(notes / "threads"))
     left["ports"] = sum(not _gets_free(int(port)) for port in _lines(notes / "ports"))
     left["folders"] = sum(path.name.startswith("dledger-test") for path in temporary.iterdir())
@@ -173,7 +176,7 @@ def _lines(path: Path) -> list[str]:
 
 
 def _gets_free(port: int) -> bool:
-    """Whether it can be bound, at once or when a stranger has done with it."""
+    """Return whether the port can be bound, allowing time for an unrelated user of it."""
     deadline = time.monotonic() + _STRANGER_S
     while not (free := _is_free(port)) and time.monotonic() < deadline:
         time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""kill -9 of the leader to the next acknowledged send of our client, many times.
+"""Failover time, from SIGKILL of the leader to the client's next acknowledged send.
 
 .venv/bin/python benchmarks/failover.py --trials 20
 """
@@ -24,7 +24,7 @@ FOLLOWERS_TIMEOUT_S = 20.0
 
 
 def all_caught_up(status) -> bool:
-    """Whether every replica is alive and applies what the leader committed."""
+    """Return whether all replicas are alive and have the same applied index."""
     replicas = status.groups[0].replicas
     applied = {replica.applied_index for replica in replicas if replica.alive}
     return len(replicas) == sum(replica.alive for replica in replicas) and len(applied) == 1
@@ -33,7 +33,7 @@ def all_caught_up(status) -> bool:
 async def trials(
     cluster: LocalCluster, count: int, fault: signal.Signals = signal.SIGKILL
 ) -> list[float]:
-    """Returns the pauses in ms; after SIGSTOP the old leader is woken when the send has come."""
+    """Return the failover times in ms. A stopped leader is resumed after the send."""
     async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
         await admin.create_topic("bench")
     gaps: list[float] = []

@@ -1,13 +1,13 @@
-"""How figures change as the work grows: points, exponents, pictures.
+"""Scaling experiments, with power-law fits and plots.
 
-    make bench-growth                              everything, about a quarter of an hour
+    make bench-growth                              all, about 15 minutes
     python benchmarks/growth.py --only queues,size
     python benchmarks/growth.py --log-gb 20 --only log
     python benchmarks/growth.py --from build/growth.json
 
-Results go to build/growth.json, where an experiment replaces what it gave before; a page with their
-tables and pictures to build/growth/. Exit code 1: an experiment failed (the others are kept); goals
-that are missed are reported, not failed.
+Results go to build/growth.json, where each experiment replaces its previous result. A report with
+tables and plots goes to build/growth/. Exit code 1 means that an experiment failed; the other
+results are kept. Missed goals are only reported.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ EXPERIMENTS = {
     for experiment in (
         Experiment(
             name="log",
-            about="publishing, reading at the head, start and fail-over against the log's length",
+            about="publishing, cold reads, restart and failover by log length",
             minutes=7,
             run=log_length,
         ),
@@ -52,7 +52,7 @@ EXPERIMENTS = {
         Experiment(name="groups", about="1 to 4 broker groups", minutes=1, run=shapes.groups),
         Experiment(
             name="retention",
-            about="old segments go under load: pauses, space, readers",
+            about="segment deletion under load: stalls, disk usage, readers",
             minutes=2,
             run=retention,
         ),
@@ -61,35 +61,41 @@ EXPERIMENTS = {
 
 
 def chosen(text: str) -> list[str]:
-    """Returns the experiments to run, in their order."""
+    """Parse `--only` and return the experiment names in their standard order."""
     names = {name.strip() for name in text.split(",") if name.strip()}
     unknown = sorted(names - EXPERIMENTS.keys())
     if unknown:
         known = ", ".join(EXPERIMENTS)
-        raise argparse.ArgumentTypeError(f"no experiment {unknown[0]!r}; there are {known}")
+        raise argparse.ArgumentTypeError(
+            f"unknown experiment {unknown[0]!r}: expected one of {known}"
+        )
     return [name for name in EXPERIMENTS if name in names]
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
-    """Reads the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--only", type=chosen, default=list(EXPERIMENTS), metavar="NAME,...")
-    parser.add_argument("--list", action="store_true", help="say what there is, and how long")
-    parser.add_argument("--quick", action="store_true", help="tiny: does everything run?")
-    parser.add_argument("--log-gb", type=float, default=10.0, help="of each replica's log")
-    parser.add_argument("--rounds", type=int, default=3, help="of each rate; medians count")
-    parser.add_argument("--trials", type=int, default=3, help="starts and fail-overs of a point")
-    parser.add_argument("--messages", type=int, default=100_000, help="of one measured rate")
-    parser.add_argument("--directory", default=tempfile.gettempdir(), help="for the clusters")
+    parser.add_argument("--list", action="store_true", help="list experiments and durations")
+    parser.add_argument("--quick", action="store_true", help="smoke test with tiny sizes")
+    parser.add_argument("--log-gb", type=float, default=10.0, help="final log size per replica")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements of each rate")
+    parser.add_argument("--trials", type=int, default=3, help="restarts and failovers per point")
+    parser.add_argument("--messages", type=int, default=100_000, help="messages per measurement")
+    parser.add_argument(
+        "--directory", default=tempfile.gettempdir(), help=("directory for cluster data")
+    )
     parser.add_argument("--out", type=Path, default=Path("build/growth.json"))
-    parser.add_argument("--from", dest="source", type=Path, help="results instead of a run")
+    parser.add_argument(
+        "--from", dest="source", type=Path, help=("report saved results; run nothing")
+    )
     return parser.parse_args(arguments)
 
 
 def setup_of(options: argparse.Namespace) -> Setup:
-    """Returns how the experiments are to be run."""
+    """Build the experiment setup from the options."""
     quick: bool = options.quick
     return Setup(
         quick=quick,
@@ -105,7 +111,7 @@ def setup_of(options: argparse.Namespace) -> Setup:
 
 
 def run_all(options: argparse.Namespace) -> tuple[dict[str, Any], int]:
-    """Runs the chosen experiments; returns all results in the file, and how many failed."""
+    """Run the selected experiments. Return all saved results and the failure count."""
     machine.allow_many_files()
     setup = setup_of(options)
     results = load(options.out) if options.out.exists() else {}
@@ -117,7 +123,7 @@ def run_all(options: argparse.Namespace) -> tuple[dict[str, Any], int]:
         try:
             outcome = experiment.run(setup)
         except Exception:
-            # The others are worth having, in a run of a quarter of an hour.
+            # A run is long, so continue with the remaining experiments.
             traceback.print_exc()
             failed += 1
             continue
@@ -131,13 +137,13 @@ def run_all(options: argparse.Namespace) -> tuple[dict[str, Any], int]:
 
 
 def load(path: Path) -> dict[str, Any]:
-    """Returns the results in a file."""
+    """Load results from a JSON file."""
     content = json.loads(path.read_text())["experiments"]
     return {name: content[name] for name in EXPERIMENTS if name in content}
 
 
 def report(name: str, outcome: Outcome, seconds: float) -> None:
-    """Prints exponents and goals."""
+    """Print the exponents and goal checks."""
     for plot in outcome.plots:
         for series in plot.series:
             if not plot.over_time and series.law is not None:
@@ -149,18 +155,20 @@ def report(name: str, outcome: Outcome, seconds: float) -> None:
 
 
 def draw_all(results: dict[str, Any], directory: Path) -> None:
-    """Draws every plot."""
+    """Draw every plot."""
     try:
         from benchmarks.growing.drawing import draw
     except ImportError as error:
-        raise SystemExit(f"error: no pictures: {error}; pip install -e '.[bench]'") from error
+        raise SystemExit(
+            f"error: cannot draw plots: {error}; run pip install -e '.[bench]'"
+        ) from error
     for entry in results.values():
         for plot in from_json(entry).plots:
             draw(plot, directory / f"{plot.name}.svg")
 
 
 def main() -> int:
-    """Runs, reports, draws; returns the exit code."""
+    """Run the experiments, write the report and return the exit code."""
     options = parse()
     machine.stop_when_told()
     if options.list:

@@ -1,8 +1,8 @@
-"""What serving gRPC costs a broker that has no such client: memory and processor time.
+"""Memory and CPU cost of the gRPC listener on an idle broker.
 
     python benchmarks/grpc_idle.py [--seconds 60] [--pairs 3]
 
-Pairs of brokers, one with `grpc_port` and one without, run side by side and do nothing.
+Pairs of idle brokers, one with `grpc_port` and one without, run at the same time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SETTLE_S = 10.0
 
 
 def start(directory: Path, port: int, *, grpc: bool) -> subprocess.Popen[bytes]:
-    """Starts a broker of one replica."""
+    """Start a single-replica broker."""
     directory.mkdir()
     replica = {"id": "a", "address": f"127.0.0.1:{port}", "raft_address": f"127.0.0.1:{port + 1}"}
     settings = {

@@ -1,11 +1,11 @@
-"""What a unary call of gRPC costs a server: ours beside the libraries there are.
+"""Server CPU time per unary gRPC call: dledger's server, grpcio and grpclib.
 
     pip install grpcio grpclib uvloop
     python benchmarks/grpc_libraries.py
 
-Each server runs in a process of its own and echoes 1 KiB; none decodes a message. They take turns,
-so that whatever else the machine does hits all alike. The client is grpcio's, with the header
-fields of RocketMQ's Java client.
+Each server runs in its own process and echoes 1 KiB without decoding it. Rounds are interleaved, so
+that machine noise affects all alike. The client is grpcio, with the headers of RocketMQ's Java
+client.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ KEPT: list[Any] = []
 
 
 async def serve(name: str) -> None:
-    """Says its port, and for each line that comes what processor time it has taken."""
+    """Print the server's port, then its CPU time for each line read from stdin."""
     print(await SERVERS[name](), flush=True)
     loop = asyncio.get_running_loop()
     while await loop.run_in_executor(None, sys.stdin.readline):
@@ -134,7 +134,7 @@ class Server:
 
 
 async def load(port: int, inflight: int) -> int:
-    """Makes calls for a while; returns how many."""
+    """Make calls for one round and return their number."""
     import grpc
 
     count = 0

@@ -1,10 +1,11 @@
-"""RocketMQ's official Java client on our brokers and on Apache's proxy, one after the other.
+"""RocketMQ's official Java gRPC client against dledger and against Apache's proxy.
 
-    python benchmarks/grpc_peers.py [--seconds 10] [--outstanding 256] [--only ours|apache]
+    python benchmarks/grpc_peers.py [--seconds 10] [--only ours|apache]
 
-Three replicas each on this machine, 1 KiB a message, a majority has it on disk before it is
-acknowledged. Ours are what `dledger up` starts. Apache's are a master with the proxy in its process
-(local mode) and two slaves. Needs Java 17 and Maven, which gets what is missing the first time.
+Each system runs three replicas on this machine. Messages are 1 KiB and are acknowledged once a
+majority has them on disk. dledger runs as with `dledger up`. Apache RocketMQ runs a master with an
+in-process proxy (local mode) and two slaves. Needs Java 17 and Maven, which downloads the jars on
+first use.
 """
 
 from __future__ import annotations
@@ -58,24 +59,24 @@ OPENED = ("java.base/sun.nio.ch", "java.base/java.nio", "java.base/jdk.internal.
 
 
 class Place(NamedTuple):
-    """A running system: where its clients go, and its processes."""
+    """Client endpoints and process ids of a running system."""
 
     endpoints: str
     pids: list[int]
 
 
 class Result(NamedTuple):
-    """What one phase came to."""
+    """The result of one phase."""
 
     rate: float
     p50_ms: float
     p99_ms: float
-    cpu_s: float  # of all servers
+    cpu_s: float  # total of all servers
     count: int
 
 
 def fetch(pom: Path, name: str) -> Path:
-    """Returns a folder with jars; Maven gets them the first time."""
+    """Return a folder of jars, downloading them with Maven on first use."""
     folder = JARS / name
     if not folder.is_dir():
         command = ["mvn", "-q", "-B", "-f", str(pom), "dependency:copy-dependencies"]
@@ -87,7 +88,7 @@ def fetch(pom: Path, name: str) -> Path:
 
 @contextmanager
 def ours(directory: Path) -> Iterator[Place]:
-    """What `dledger up` starts."""
+    """Run the cluster that `dledger up` starts."""
     spec = ClusterSpec()
     spec = ClusterSpec(port_base=free_port_base(spec.port_count))
     with LocalCluster(directory, spec) as cluster:
@@ -98,7 +99,7 @@ def ours(directory: Path) -> Iterator[Place]:
 
 @contextmanager
 def apache(directory: Path) -> Iterator[Place]:
-    """A nameserver, a master with the proxy in its process, two slaves."""
+    """Run a nameserver, a master with an in-process proxy, and two slaves."""
     jars = fetch(HERE / "pom.xml", f"apache-{VERSION}")
     servers = Servers(directory)
     base = free_port_base(30)
@@ -115,7 +116,7 @@ def apache(directory: Path) -> Iterator[Place]:
         servers.start(name, command, {"ROCKETMQ_HOME": str(home)})
 
     def port_of(number: int) -> int:
-        return base + 6 + 5 * number  # a broker listens two below its own port, too
+        return base + 6 + 5 * number  # a broker also listens on its port minus 2
 
     try:
         (directory / "namesrv.conf").write_text(f"listenPort={base}\n")
@@ -149,7 +150,7 @@ def apache(directory: Path) -> Iterator[Place]:
         servers.wait_port("n0", grpc)
         until(lambda: len(registered(f"127.0.0.1:{base}")) == 3, "three brokers register", servers)
         create_topic(f"127.0.0.1:{base}")
-        time.sleep(12)  # until the slaves have the topic and the log, and the proxy the route
+        time.sleep(12)  # let the slaves get the topic and log, and the proxy the route
         yield Place(f"127.0.0.1:{grpc}", [servers.pid(f"n{number}") for number in range(3)])
     finally:
         servers.stop()
@@ -175,12 +176,14 @@ def until(condition: Callable[[], object], what: str, servers: Servers) -> None:
         ended = servers.ended()
         if ended or time.monotonic() > deadline:
             name = ended[0] if ended else "n0"
-            raise StartError(f"not in time: {what}; {name}:\n{servers.output(name)[-1500:]}")
+            raise StartError(
+                f"timed out waiting until {what}; {name}:\n{servers.output(name)[-1500:]}"
+            )
         time.sleep(0.1)
 
 
 def measure(place: Place, seconds: float, outstanding: int) -> dict[str, Result]:
-    """Runs the client's program against a running system."""
+    """Run the Java load generator against a running system."""
     client = fetch(ROOT / "interop" / "grpc" / "java" / "pom.xml", "client")
     home = tempfile.mkdtemp(prefix="grpc-load-")
     command = ["java", "-Xmx512m", f"-Duser.home={home}", "-cp", f"{client}/*"]
@@ -198,7 +201,7 @@ def measure(place: Place, seconds: float, outstanding: int) -> dict[str, Result]
                     used = processor_s(*place.pids) - before
                     results[name] = Result(float(rate), float(p50), float(p99), used, int(count))
         if process.returncode:
-            raise SystemExit(f"the client failed: {process.returncode}")
+            raise SystemExit(f"the client exited with status {process.returncode}")
     finally:
         shutil.rmtree(home, ignore_errors=True)
     return results
@@ -206,7 +209,7 @@ def measure(place: Place, seconds: float, outstanding: int) -> dict[str, Result]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=10.0, help="of each phase")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of each phase")
     parser.add_argument("--outstanding", type=int, default=256)
     parser.add_argument("--only", choices=["ours", "apache"])
     options = parser.parse_args()

@@ -1,8 +1,8 @@
-"""How fast a history is judged: `python benchmarks/jepsen_check.py [OPERATIONS]`.
+"""Speed of the history checker: `python benchmarks/jepsen_check.py [OPERATIONS]`.
 
-Writes a legal history (32 clients, 8 queues, half appends, half reads of up to 8 entries with the
-log's length, 2 % indeterminate) to a temporary file, then judges it in a fresh process and prints
-seconds and peak memory of the judging process.
+Writes a valid history to a temporary file: 32 clients, 8 queues, half appends (2% indeterminate)
+and half reads of up to 8 entries with the log length. Checks it in a new process and prints that
+process's run time and peak memory.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def write(path: Path, operations: int) -> None:
         for sequence in range(operations):
             client = sequence % CLIENTS
             now += 50_000
-            # Effects are in the order of the loop; every operation spans about 32 others.
+            # Operations take effect in loop order. Each overlaps about 32 others.
             inv = max(ends[client] + 1, now - random.randrange(800_000))
             ret = now + random.randrange(800_000)
             ends[client] = ret

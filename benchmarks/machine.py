@@ -1,4 +1,4 @@
-"""What a figure is worthless without: the machine and the versions it was measured with."""
+"""Machine description, resource checks and process helpers for the benchmarks."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ _LIBRARIES = ("uvloop", "msgspec", "lmdb", "pysyncobj")
 
 
 class DiskShortError(SystemExit):
-    """The disk has no room for what is to be measured. Nothing was started."""
+    """There is not enough free disk space for a measurement. Nothing was started."""
 
 
 def stop_when_told() -> None:
-    """Lets SIGTERM end the program through every `finally`, so that no server stays behind.
+    """Treat SIGTERM as Ctrl-C, so that `finally` blocks stop all servers.
 
-    As Ctrl-C does: an event loop turns that into a cancellation, whereas an exception out of a
-    handler would end whichever callback of the client happens to run, and nothing else.
+    An event loop turns SIGINT into a cancellation. An exception raised by a signal handler would
+    only abort the callback that happens to be running.
     """
 
     def end(*_: object) -> None:
         signal.raise_signal(signal.SIGINT)
 
     signal.signal(signal.SIGTERM, end)
-    # A shell starts what runs in the background with this ignored.
+    # A shell starts background jobs with SIGINT ignored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def facts() -> dict[str, object]:
-    """Returns the machine, the system and the versions, for JSON."""
+    """Return the hardware, system and software versions as JSON data."""
     return {
         "cpu": _cpu_model(),
         "processors": os.cpu_count(),
@@ -51,7 +51,7 @@ def facts() -> dict[str, object]:
 
 
 def describe(machine: dict[str, object]) -> str:
-    """Returns the facts in a line for people."""
+    """Format the result of `facts` as one line."""
     libraries = machine["libraries"]
     assert isinstance(libraries, dict)
     versions = ", ".join(f"{name} {version}" for name, version in libraries.items())
@@ -64,10 +64,10 @@ def describe(machine: dict[str, object]) -> str:
 
 
 def need_disk(directory: Path, wanted_bytes: float, what: str) -> None:
-    """Refuses to begin when the disk is short: a full one would spoil more than a figure.
+    """Check the free disk space before a measurement, so that it cannot fill the disk.
 
     Raises:
-        DiskShortError: Less is free than wanted and 2 GB.
+        InsufficientDiskError: Less than `wanted_bytes` plus 2 GB is free.
     """
     free = shutil.disk_usage(directory).free
     wanted = wanted_bytes + 2e9
@@ -78,13 +78,13 @@ def need_disk(directory: Path, wanted_bytes: float, what: str) -> None:
 
 
 def allow_many_files() -> None:
-    """Raises the limit of open files as far as allowed, for this process and those it starts."""
+    """Raise the open file limit to its maximum, for this process and its children."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def processor_s(*pids: int) -> float:
-    """Returns the processor time of processes so far: what a busy machine changes least."""
+    """Return the processes' total CPU time, the metric least affected by other load."""
     ticks = 0
     for pid in pids:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()

@@ -1,10 +1,11 @@
-"""What operators live through, one after the other, on one cluster under load: a table.
-
-Three hosts, two spare ones and a client, as network namespaces with disks of their own, run by the
-commands of docs/operations.md. In each situation a producer and a consumer work all the time; the
-table says what they noticed. Needs root; about ten minutes.
+"""Effect of operational incidents on clients, on one cluster under load.
 
     .venv/bin/python benchmarks/operations.py [--only PATTERN]
+
+Three hosts, two standby hosts and a client run as network namespaces with separate disks. They are
+operated with the commands in docs/operations.md. A producer and a consumer run through each
+scenario, and the table shows losses, duplicates and downtime. Needs root and takes about ten
+minutes.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ SPARE: Final = ("d", "e")
 CLIENT: Final = "client"
 DISK: Final = "size=400m"
 LOAD: Final = ROOT / "benchmarks" / "moving" / "load.py"
-# Small files of the log, so that small disks do.
+# Small segments, to fit on small disks.
 SETTINGS: Final = """
 [broker.store]
 segment_bytes = "8 MiB"
@@ -48,13 +49,14 @@ certificate = "{home}/host.pem"
 ca = "{home}/ca.pem"
 """
 WAIT_S: Final = 300.0
-HEALTHY: Final = "until dledger doctor; do sleep 1; done"  # nameservers hear of a leader soon
-# What only the lost hosts had acknowledged is gone then, and nobody can help it.
+# nameservers learn of a new leader with a delay
+HEALTHY: Final = "until dledger doctor; do sleep 1; done"
+# This scenario unavoidably loses messages that only the lost hosts stored.
 LAST: Final = "two of three hosts are lost for good"
 
 
 class Site:
-    """The hosts, and the plan that lies on each."""
+    """The hosts, each with a copy of the cluster plan."""
 
     def __init__(self, folder: Path, clean_up: CleanUp) -> None:
         self.folder = folder
@@ -76,35 +78,35 @@ class Site:
 
     @property
     def nameservers(self) -> str:
-        """Of the first hosts."""
+        """The nameserver addresses of the initial hosts."""
         return ";".join(f"{self.network.address(name)}:9876" for name in FIRST)
 
     @property
     def certificates(self) -> Path:
-        """Where the authority lies."""
+        """The directory of the CA."""
         return self.machines["a"].home / "certificates"
 
     def on(self, names: Collection[str], command: str) -> str:
-        """Runs a command on hosts, one after the other; returns what the last one said."""
+        """Run a command on each host in sequence and return the last output."""
         said = ""
         for name in names:
             said = self.machines[name].run(command, WAIT_S)
         return said
 
     def add_to_plan(self, name: str, text: str) -> None:
-        """Adds to the plan on a host."""
+        """Append text to a host's cluster plan."""
         with (self.machines[name].home / "dledger.toml").open("a") as plan:
             plan.write(text.format(home=self.machines[name].home))
 
     def restart(self, names: Sequence[str] = FIRST) -> None:
-        """Restarts hosts as the guide says."""
+        """Do a rolling restart as described in docs/operations.md."""
         for name in names:
             self.on([name], "dledger cluster stop")
             self.on([name], "dledger cluster start --detach --timeout 1")
             self.on([name], "dledger replica wait")
 
     def certify(self, days: float, names: Sequence[str] = FIRST) -> None:
-        """Gives each host a certificate that holds so long."""
+        """Issue each host a certificate that is valid for `days` days."""
         folder = self.certificates
         own = Issued(
             certificate=(folder / "ca.pem").read_bytes(), key=(folder / "ca.key").read_bytes()
@@ -118,7 +120,7 @@ class Site:
 
 
 class Clients:
-    """A producer and a consumer with a topic of their own."""
+    """A producer and a consumer on a dedicated topic."""
 
     def __init__(self, site: Site, topic: str) -> None:
         environ = {
@@ -144,7 +146,7 @@ class Clients:
         self.wait_more()
 
     def wait_more(self, count: int = 200) -> None:
-        """Waits until so many more sends are acknowledged."""
+        """Wait until `count` more sends are acknowledged."""
         wanted = self._newest().get("acknowledged", 0) + count
         deadline = time.monotonic() + WAIT_S
         while self._newest().get("acknowledged", 0) < wanted:
@@ -153,12 +155,12 @@ class Clients:
             time.sleep(0.2)
 
     def finish(self) -> dict[str, Any]:
-        """Lets them end; returns how it went."""
+        """Stop the clients and return their summary."""
         self._process.communicate(timeout=WAIT_S)
         return self._newest()
 
     def end(self) -> None:
-        """Makes sure that they do not run."""
+        """Kill the clients if they are still running."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
@@ -196,13 +198,13 @@ def move_to_tls(site: Site, _clients: Clients) -> None:
 def let_certificates_expire(site: Site, clients: Clients) -> None:
     site.certify(days=-0.001)
     assert "has expired" in site.on(["a"], "dledger status 2>&1 || true")
-    clients.wait_more()  # who is connected stays so
+    clients.wait_more()  # established connections stay open
     site.certify(days=100)
     site.on(["a"], HEALTHY)
 
 
 def fill_disks(site: Site, clients: Clients) -> None:
-    # As dd does when there is no more room.
+    # dd is expected to fail once the disk is full.
     site.on(FIRST, "dd if=/dev/zero of=/var/lib/ballast bs=1M 2>/dev/null || true")
     time.sleep(5)
     assert "is full; writes fail" in site.on(["a"], "dledger doctor || true")
@@ -238,7 +240,7 @@ raft_address = "{new}:10912"
 
 
 def lose_majority(site: Site, clients: Clients) -> None:
-    """Only the third replica is left; a new group is made of what it holds."""
+    """Lose two replicas and restore a new broker group from the survivor."""
     is_replaced = (site.machines["d"].home / "dledger.toml").exists()
     host, name = ("d", "broker-a-3") if is_replaced else ("c", "broker-a-2")
     site.on(["a", "b"], "dledger cluster stop --grace 0 && rm -rf /var/lib/dledger")
@@ -271,11 +273,13 @@ SITUATIONS: Final[dict[str, Callable[[Site, Clients], None]]] = {
 
 
 def main() -> int:
-    """Returns the exit code: 1 if a message was lost or a situation did not come to its end."""
+    """Run the scenarios. Return 1 if one did not complete or a message was lost."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--only", metavar="PATTERN", default="", help="situations with such a name")
+    parser.add_argument(
+        "--only", metavar="PATTERN", default="", help=("run only matching scenarios")
+    )
     options = parser.parse_args()
     rows, is_bad = [], False
     with tempfile.TemporaryDirectory(prefix="situations-") as folder, CleanUp() as clean_up:

@@ -1,11 +1,11 @@
-"""Pre-forked workers that share a module's clients: every message arrives, and none twice.
+"""Check that pre-forked workers sharing module-level clients lose and duplicate nothing.
 
-    python benchmarks/prefork.py --messages 10000 [--workers 4] [gunicorn] [pool] [executor]
+    python benchmarks/prefork.py --messages 10000 [gunicorn] [pool] [executor]
 
-`gunicorn --preload`, a pool as Celery's (`multiprocessing.Pool`, which forks) and a
-`ProcessPoolExecutor` each import the same module, whose producer and consumer are made, and the
-producer started, before the fork. Every worker sends its share and reads what the group gives it.
-Ends with 1 if something is missing or came twice.
+`gunicorn --preload`, a forking `multiprocessing.Pool` (as in Celery) and a `ProcessPoolExecutor`
+each import this module. It creates a producer and a consumer and starts the producer before the
+fork. Every worker sends its share and consumes its assigned queues. Exit code 1 means that a
+message was missing or duplicated.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ if topic := os.environ.get(_TOPIC):  # in the process that forks the workers
 
 
 def work(share: tuple[int, int]) -> dict[str, Any]:
-    """Sends the messages of these numbers and reads until nothing comes any more.
+    """Send the messages numbered `range(*share)`, then consume until idle.
 
-    It begins when every worker has its queues: what is read while queues move may come twice.
+    Wait first until every worker has its queues, because a rebalance can cause duplicates.
     """
     topic, workers = os.environ[_TOPIC], int(os.environ[_WORKERS])
     with consumer:
         deadline = time.monotonic() + _READY_S
         while len(consumer.assignment) != _QUEUES_EACH or not _all_are_here(workers):
             if time.monotonic() >= deadline:
-                raise TimeoutError(f"not all {workers} workers are there")
+                raise TimeoutError(f"timed out waiting for all {workers} workers to join")
             time.sleep(0.05)
         results = [producer.submit(Message(topic, b"%d" % number)) for number in range(*share)]
         sent = len({result.result(60).message_id for result in results})
@@ -65,7 +65,7 @@ def _all_are_here(workers: int) -> bool:
 
 
 def app(environ: dict[str, Any], start_response: Any) -> list[bytes]:
-    """Does the same for a request to gunicorn: `/first/stop`."""
+    """Call `work` for a WSGI request with the path `/first/stop`."""
     first, stop = environ["PATH_INFO"].strip("/").split("/")
     start_response("200 OK", [("Content-Type", "application/json")])
     return [json.dumps(work((int(first), int(stop)))).encode()]
@@ -73,7 +73,9 @@ def app(environ: dict[str, Any], start_response: Any) -> list[bytes]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"of {', '.join(KINDS)}")
+    parser.add_argument(
+        "kinds", nargs="*", metavar="KIND", help=(f"any of {', '.join(KINDS)} (default: all)")
+    )
     parser.add_argument("--messages", type=int, default=10_000)
     parser.add_argument("--workers", type=int, default=4)
     parser.add_argument("--inside", choices=KINDS, help=argparse.SUPPRESS)
@@ -110,10 +112,10 @@ def _fork(kind: str, shares: list[tuple[int, int]]) -> list[dict[str, Any]]:
 
 
 def _serve(shares: list[tuple[int, int]]) -> list[dict[str, Any]]:
-    """Starts gunicorn, asks each of its workers once, and ends it."""
+    """Start gunicorn, send one request per worker, and stop it."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
-        # From now on a server may bind it too, and nobody is given it who asks for any.
+        # Reserve the port: the server can bind it, but a bind to port 0 cannot get it.
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         return _serve_at(f"127.0.0.1:{held.getsockname()[1]}", shares)
 

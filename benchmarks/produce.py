@@ -1,8 +1,8 @@
-"""One Python producer against three replicas, beside the limit program, in turns.
+"""Throughput of one Python producer to three replicas, compared with the limit program.
 
-.venv/bin/python benchmarks/produce.py --messages 200000 --size 1024 --window 1000 --rounds 3
+    .venv/bin/python benchmarks/produce.py --messages 200000 --size 1024 --window 1000
 
-With --compare, every round is also measured with a producer whose messages are not numbered.
+With --compare, every round also measures a non-idempotent producer.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def main() -> None:
             for number in range(options.rounds):
                 limits.append(measure_limit(300, 64 * 1024, options.window * options.size))
                 print("limit ", json.dumps(limits[-1]), flush=True)
-                # In turns, each kind first as often as last.
+                # Alternate the order, so that each kind runs first equally often.
                 kinds = [True, False] if number % 2 else [False, True]
                 for idempotent in kinds if options.compare else [True]:
                     measured = run(produce(*shape, idempotent=idempotent))

@@ -1,11 +1,11 @@
-"""How long a group whose machines have all rebooted takes to serve again.
+"""Time until a broker group serves again after all its machines have rebooted.
 
-After a reboot a replica's state is that of its newest snapshot, and what came later is applied
-again before a leader serves. Three replicas begin with the same log, whose entries hold one message
-each, and no state at all: "new". When they serve all are killed, and their states are taken for
-those of an earlier boot: "rebooted".
+    .venv/bin/python benchmarks/reboot.py --entries 2000000
 
-.venv/bin/python benchmarks/reboot.py --entries 2000000
+After a reboot, a replica restores its newest snapshot and reapplies later entries before a leader
+serves. In the "new" case, three replicas start without state from the same log of single-message
+entries. In the "rebooted" case, they have then been killed and their state is treated as that of an
+earlier boot.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ BODY = bytes(200)
 
 
 class LogWriter:
-    """Stands in for Raft: what is proposed is written, and never applied."""
+    """A stand-in for Raft that appends proposals to the log without applying them."""
 
     is_serving, term, leader_id = True, 1, "r"
 
@@ -69,7 +69,7 @@ class LogWriter:
 
 
 async def write_log(directory: Path, entries: int) -> None:
-    """Writes a log of so many messages, each an entry of its own."""
+    """Write a log of `entries` single-message entries."""
     log = CommitLog.open(directory / "log")
     store = StateStore.open(directory / "state")
     log.append(1, 0, NO_OP)
@@ -81,21 +81,21 @@ async def write_log(directory: Path, entries: int) -> None:
     for number in range(entries):
         message = EncodedMessage(BODY, 5, b"%032X" % number, ())
         appender.append(store.topics["t"], number % QUEUE_COUNT, [message], lambda *_: None)
-        await asyncio.sleep(0)  # or the next one would share its entry
+        await asyncio.sleep(0)  # otherwise the next message would share the entry
     if log.last_index != entries + 3:
-        raise SystemExit(f"{log.last_index} entries, not {entries + 3}")
+        raise SystemExit(f"the log has {log.last_index} entries: expected {entries + 3}")
     log.save_vote(1, None)
     log.close()
     store.close(clean=False)
 
 
 def serve(cluster: LocalCluster) -> dict[str, object]:
-    """Starts the replicas; returns how long it takes until one serves."""
+    """Start the replicas and return the wall and CPU time until a leader serves."""
     began = time.monotonic()
     cluster.start()
     while (leader := cluster.leader()) is None:
         if time.monotonic() - began > 600:
-            raise SystemExit("nobody serves after 600 s")
+            raise SystemExit("no leader is serving after 600 s")
         time.sleep(0.02)
     serves_after_s = round(time.monotonic() - began, 1)
     used = {
@@ -104,12 +104,13 @@ def serve(cluster: LocalCluster) -> dict[str, object]:
     return {
         "serves_after_s": serves_after_s,
         "leader_processor_s": used.pop(leader),
-        "others_processor_s": sorted(used.values()),  # on one machine they let it go ahead
+        # on a shared machine, followers yield to the leader
+        "others_processor_s": sorted(used.values()),
     }
 
 
 def measure(entries: int) -> dict[str, object]:
-    """Returns both times for a log of so many entries."""
+    """Measure the "new" and "rebooted" cases for a log of `entries` entries."""
     with tempfile.TemporaryDirectory(prefix="dledger-bench-") as name:
         directory = Path(name)
         asyncio.run(write_log(directory, entries))

@@ -1,10 +1,10 @@
-"""What clients notice while a cluster is moved, restarted and upgraded: a table for the documents.
+"""Effect on clients of relocating, restarting and upgrading a cluster.
 
-Each row has hosts of its own, as network namespaces: three replicas, a nameserver, two DNS servers,
-and a client that sends and consumes all the time. Needs root, takes some three minutes.
+    .venv/bin/python benchmarks/relocation.py             # print the table
+    .venv/bin/python benchmarks/relocation.py --write     # update docs/performance.md
 
-.venv/bin/python benchmarks/relocation.py             # prints the table
-.venv/bin/python benchmarks/relocation.py --write     # into docs/performance.md
+Each scenario gets new hosts, as network namespaces: three replicas, a nameserver, two DNS servers,
+and a client that sends and consumes throughout. Needs root and takes about three minutes.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ RELEASED = "67fe892"
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """One thing that happens to a cluster.
+    """One scenario.
 
     Attributes:
-        title: As in the table.
-        act: Does it, and returns when the cluster is whole again.
-        by_name: Whether the replicas know each other by names.
-        released: Whether it begins with the released program.
+        title: Row label in the table.
+        act: Runs the scenario and returns when the cluster has recovered.
+        by_name: Whether replicas address each other by DNS name.
+        released: Whether the cluster starts on the released version.
     """
 
     title: str
@@ -49,14 +49,14 @@ class Row:
 
 
 def lose_host(site: Site, clients: Clients) -> None:
-    """The leader's host is cut off and its processes killed, at one instant."""
+    """Disconnect the leader's host and kill its processes at the same time."""
     leader = site.leader()
     _cut_off(site, leader)
     clients.wait_more()
 
 
 def replace_host(site: Site, clients: Clients) -> None:
-    """The leader's host comes back with another address, which only its own file says."""
+    """Bring the leader back on a new address that only its own configuration has."""
     leader = site.leader()
     _cut_off(site, leader)
     clients.wait_more()
@@ -73,7 +73,7 @@ def replace_host(site: Site, clients: Clients) -> None:
 
 
 def move_all(site: Site, _clients: Clients) -> None:
-    """All replicas stop, and start with other addresses."""
+    """Stop all replicas and start them on new addresses."""
     for name in REPLICAS:
         site.stop(name)
     for name, host in zip(REPLICAS, HOSTS[3:], strict=True):
@@ -86,7 +86,7 @@ def move_all(site: Site, _clients: Clients) -> None:
 
 
 def move_nameserver(site: Site, clients: Clients) -> None:
-    """The nameserver's host is gone; its name points to a new one. Then the leader changes."""
+    """Kill the nameserver, point its name at a new host, then restart the leader."""
     old, new = NAMESERVERS
     site.stop(f"nameserver-{old}", signal.SIGKILL)
     clients.wait_more()
@@ -96,7 +96,7 @@ def move_nameserver(site: Site, clients: Clients) -> None:
 
 
 def restart(site: Site, *names: str) -> None:
-    """One replica after the other."""
+    """Do a rolling restart of the named replicas, or of all."""
     for name in names or REPLICAS:
         site.stop(name)
         site.start_replica(name)
@@ -104,7 +104,7 @@ def restart(site: Site, *names: str) -> None:
 
 
 def lose_dns(site: Site, clients: Clients) -> None:
-    """The first DNS server is silent; then the leader's process dies and is started again."""
+    """Suspend the first DNS server, then kill and restart the leader."""
     site.pause(DNS[0])
     leader = site.leader()
     site.stop(leader, signal.SIGKILL)
@@ -133,7 +133,7 @@ ROWS = (
 
 
 def measure(row: Row, folder: Path) -> dict[str, Any]:
-    """Lets it happen to a cluster under load; returns what its clients say."""
+    """Run a scenario on a cluster under load and return the clients' summary."""
     with CleanUp() as clean_up:
         site = Site(folder, clean_up, by_name=row.by_name)
         site.configure()
@@ -149,7 +149,7 @@ def measure(row: Row, folder: Path) -> dict[str, Any]:
 
 
 def table(results: dict[str, dict[str, Any]]) -> str:
-    """Returns it as Markdown."""
+    """Format the results as a Markdown table."""
     lines = [
         "| While messages are sent and consumed … | acknowledged | lost | longest pause |",
         "|---|---|---|---|",
@@ -168,12 +168,14 @@ def _cut_off(site: Site, name: str) -> None:
 
 
 def main() -> int:
-    """Returns the exit code: 1 if a message was lost or a row did not come to its end."""
+    """Run the scenarios. Return 1 if one did not complete or a message was lost."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--write", action="store_true", help=f"into {PAGE.relative_to(ROOT)}")
-    parser.add_argument("--only", metavar="TEXT", default="", help="rows whose title has it")
+    parser.add_argument("--write", action="store_true", help=f"update {PAGE.relative_to(ROOT)}")
+    parser.add_argument(
+        "--only", metavar="TEXT", default="", help=("run only rows with TEXT in the title")
+    )
     options = parser.parse_args()
     results: dict[str, dict[str, Any]] = {}
     bad = False

@@ -1,11 +1,11 @@
-"""Microseconds of processor time a message of replicating and applying, in each of three replicas.
+"""CPU time per message for replicating and applying, on leader and follower.
 
     .venv/bin/python benchmarks/replicate.py --messages 200000 --entry 200 --window 4
 
-Three processes with Raft, CommitLog and LMDB over TCP on loopback, but without clients and without
-a broker's intake: the leader proposes MESSAGES entries that are prepared before the clock runs and
-encoded when they get their places. Processor time, so that neighbours matter less; "encode" is the
-part of the leader's that this takes. "sync" is the thread that calls fdatasync.
+Three processes run Raft, CommitLog and LMDB over loopback TCP, without clients or message
+validation. The leader proposes MESSAGES entries that are built before timing starts and encoded
+when they are appended. Results are microseconds of CPU time, which other load affects little.
+"encode" is the leader's encoding time, and "sync" is the thread that calls fdatasync.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ STORED_OVERHEAD_BYTES = 176  # header and properties of a stored message
 
 
 class Entry:
-    """One prepared entry: stamped with its place when it gets one."""
+    """A prebuilt log entry, encoded once its log offset is known."""
 
     encode_s = 0.0
 
@@ -86,7 +86,7 @@ def prepare(options: argparse.Namespace) -> list[Entry]:
 
 
 class Replica:
-    """One process's share."""
+    """The log, state and Raft node of one process."""
 
     def __init__(self, number: int, ports: list[int], directory: Path) -> None:
         names = [f"r{n}" for n in range(len(ports))]
@@ -95,7 +95,7 @@ class Replica:
         self.machine = BrokerStateMachine(self.store)
         self.failure: BaseException | None = None
         config = RaftConfig()
-        if number:  # the first one is in no danger of losing an election
+        if number:  # long timeouts, so that replica 0 wins the election
             config = RaftConfig(
                 election_timeout_min_ms=4000, election_timeout_max_ms=6000, check_quorum_ms=7000
             )
@@ -179,7 +179,7 @@ async def follow(replica: Replica, options: argparse.Namespace) -> dict[str, flo
 
 
 class Clock:
-    """Processor time of this process since it was made."""
+    """Stopwatch for the CPU time of this process."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.messages = options.messages
@@ -202,14 +202,15 @@ async def take_part(number: int, ports: list[int], options: argparse.Namespace) 
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(GC_THRESHOLD, 20, 20)
     replica = Replica(number, ports, Path(options.directory) / str(number))
-    entries = prepare(options) if number == 0 else []  # takes longer than a leader may be silent
+    # before start: it outlasts the election timeout
+    entries = prepare(options) if number == 0 else []
     gc.collect()
     gc.freeze()
     await replica.node.start()
     try:
         result = await (follow(replica, options) if number else lead(replica, options, entries))
         if number == 0:
-            await asyncio.sleep(0.5)  # the followers have to learn of the last commit
+            await asyncio.sleep(0.5)  # let the followers learn of the last commit
         await replica.node.stop()
         applied = replica.store.applied_index
         return {**result, "applied": applied, "digest": replica.store.digest()}
@@ -218,7 +219,7 @@ async def take_part(number: int, ports: list[int], options: argparse.Namespace) 
 
 
 def fork(number: int, ports: list[int], options: argparse.Namespace) -> tuple[int, int]:
-    """Starts a replica in a process of its own; returns its pid and where its result comes from."""
+    """Fork a replica and return its pid and the pipe that carries its result."""
     reader, writer = os.pipe()
     pid = os.fork()
     if pid:
@@ -264,9 +265,9 @@ def measure(options: argparse.Namespace) -> list[dict[str, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--messages", type=int, default=100_000)
-    parser.add_argument("--size", type=int, default=1024, help="bytes of a body")
-    parser.add_argument("--entry", type=int, default=240, help="messages of an entry")
-    parser.add_argument("--window", type=int, default=4, help="entries under way")
+    parser.add_argument("--size", type=int, default=1024, help="body size in bytes")
+    parser.add_argument("--entry", type=int, default=240, help="messages per log entry")
+    parser.add_argument("--window", type=int, default=4, help="entries in flight")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--replicas", type=int, default=3)
     options = parser.parse_args()

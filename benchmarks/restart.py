@@ -1,10 +1,10 @@
-"""How long a replica with a long log takes to serve again, and how much memory it has then.
+"""Restart time and memory use of a replica with a long log.
 
-The log is filled by a producer, the process is killed with SIGKILL and started again: the time
-from the start of the process until it serves, with a warm and (as root) a cold page cache, and its
-memory when idle and after reading the oldest and the newest messages.
+    .venv/bin/python benchmarks/restart.py --gib 0.1 5
 
-.venv/bin/python benchmarks/restart.py --gib 0.1 5
+A producer fills the log, then the replica is killed with SIGKILL and restarted. The time from
+process start to serving is measured with a warm page cache and, as root, a cold one. Memory is
+measured when idle and after reading the oldest and newest messages.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ REPLICA = "broker-a-0"
 
 
 def memory_mib(pid: int) -> dict[str, int]:
-    """Resident memory, and the part of it that is not pages of files."""
+    """Return the resident and the anonymous memory of a process in MiB."""
     found: dict[str, int] = {}
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         name, _, rest = line.partition(":")
@@ -65,7 +65,7 @@ async def fill(cluster: LocalCluster, wanted_bytes: int, body_bytes: int) -> int
 
 
 async def read_ends(cluster: LocalCluster, count: int) -> int:
-    """Reads some of the oldest and of the newest messages."""
+    """Read the oldest and the newest `count` messages of each queue."""
     found = 0
     async with AsyncPullConsumer("g", nameserver=cluster.nameserver) as consumer:
         for queue_id in range(QUEUE_COUNT):
@@ -82,7 +82,7 @@ async def read_ends(cluster: LocalCluster, count: int) -> int:
 
 
 def restart(cluster: LocalCluster, *, cold: bool) -> float:
-    """Kills the replica, starts it; returns the seconds until it serves."""
+    """Kill and restart the replica, and return the seconds until it serves."""
     cluster.kill(REPLICA)
     if cold:
         os.sync()
@@ -91,7 +91,7 @@ def restart(cluster: LocalCluster, *, cold: bool) -> float:
     cluster.start_one(REPLICA)
     while cluster.leader() is None:
         if time.monotonic() - began > 600:
-            raise SystemExit("does not serve after 600 s")
+            raise SystemExit("the replica is not serving after 600 s")
         time.sleep(0.01)
     return time.monotonic() - began
 

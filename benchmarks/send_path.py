@@ -1,13 +1,14 @@
-"""What one message a request costs a replica, in microseconds of processor time, without sockets.
+"""CPU time of the broker's send path per single-message request, without sockets.
 
-    python benchmarks/send_path.py [--requests 100000] [--access login|signed] [--profile]
+    python benchmarks/send_path.py [--access login|signed] [--profile]
 
-One replica in this process takes frames as an official client sends them and answers them: frame,
-header, checks, encoding, log, fdatasync, LMDB, answer. Other work on the machine hardly changes the
-figure, so two versions can be compared in turns on a busy one. Followers are not in it.
+One in-process replica handles frames as an official client sends them: framing, header parsing,
+validation, encoding, log append, fdatasync, LMDB and response. There are no followers. Other load
+hardly affects the result, so versions can be compared on a busy machine.
 
-With `--access` the replica has users, and the sender may write to this topic only: `login` as our
-client shows who it is, `signed` as official ones do, with each request.
+With `--access`, the replica has users and the sender may write only to this topic. `login`
+authenticates the connection, as dledger's client does. `signed` signs each request, as the official
+clients do.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ from dledger.model import TopicConfig
 from dledger.remoting.commands import Command, decode_command, decode_frames, encode_request
 from dledger.remoting.server import Connection
 
-READ_BYTES = 256 * 1024  # what one read of the event loop brings
+READ_BYTES = 256 * 1024  # size of one socket read by the event loop
 USER, SECRET = "shop", "what only the shop knows"
 
 
 class Transport(asyncio.Transport):
-    """Counts the answers."""
+    """A fake transport that counts successful responses."""
 
     def __init__(self, progress: asyncio.Event) -> None:
         super().__init__()
@@ -55,31 +56,27 @@ class Transport(asyncio.Transport):
         self._progress = progress
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Takes answers."""
         self.last = bytes(data)
         self.answered += self.last.count(b'{"code":0,')
         self._progress.set()
 
     def writelines(self, list_of_data: object) -> None:
-        """Takes answers."""
         self.write(b"".join(list_of_data))  # type: ignore[arg-type,call-overload]
 
     def get_write_buffer_size(self) -> int:
-        """Nothing waits."""
         return 0
 
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Nothing waits."""
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
 
 
 def signed(name: str, secret: str, fields: dict[str, Any], body: bytes = b"") -> dict[str, str]:
-    """Returns the fields of a request with its signature."""
+    """Return the request fields with an access key and a signature added."""
     texts = {key: str(value) for key, value in fields.items()} | {"AccessKey": name}
     return texts | {"Signature": sign(secret, texts, body)}
 
 
 def frames(count: int, size: int, *, are_signed: bool) -> list[bytes]:
-    """Returns requests as the Java client sends them, to four queues."""
+    """Return send requests to four queues, encoded as by the Java client."""
     body = bytes(size)
     key = "UNIQ_KEY\x017F000001000118B4AAC2"
 
@@ -108,7 +105,7 @@ def frames(count: int, size: int, *, are_signed: bool) -> list[bytes]:
 
 
 def reads(sent: list[bytes]) -> list[bytes]:
-    """Returns what is sent, cut as reads bring it."""
+    """Split the frames into chunks of the size of a socket read."""
     data = b"".join(sent)
     return [data[at : at + READ_BYTES] for at in range(0, len(data), READ_BYTES)]
 
@@ -116,7 +113,7 @@ def reads(sent: list[bytes]) -> list[bytes]:
 async def window(
     broker: Broker, sent: list[list[bytes]], transports: list[Transport], progress: asyncio.Event
 ) -> None:
-    """Sends a window over each connection and waits for all of its answers."""
+    """Send one window over each connection and wait for all responses."""
     wanted = sum(len(each) for each in sent) + sum(each.answered for each in transports)
     connections = broker._server.connections
     for connection, each in zip(connections, sent, strict=True):
@@ -132,7 +129,7 @@ async def window(
 async def ask(
     connection: Connection, code: int, fields: dict[str, Any], body: Any = None
 ) -> Command:
-    """Makes one request of a connection and returns its answer."""
+    """Send one request over a connection and return its response."""
     transport: Any = connection._transport
     transport.last = b""
     data = b"" if body is None else json.dumps(body).encode()
@@ -146,7 +143,7 @@ async def ask(
 
 
 async def make_user(connection: Connection, root: Credentials) -> None:
-    """Makes a user who may send to the topic, and nothing else."""
+    """Create a user who may only send to the benchmark topic."""
     user = {"username": USER, "password": SECRET}
     rule = {"resource": "Topic:bench", "actions": ["Pub"], "decision": "Allow"}
     rules = {"subject": f"User:{USER}", "policies": [{"policyType": "Custom", "entries": [rule]}]}
@@ -159,14 +156,14 @@ async def make_user(connection: Connection, root: Credentials) -> None:
 
 
 async def log_in(connection: Connection) -> None:
-    """Makes a connection the user's."""
+    """Authenticate a connection as the benchmark user."""
     answer = await ask(connection, RequestCode.AUTHENTICATE, {})
     proof = sign_login(SECRET, answer.ext["nonce"])
     await ask(connection, RequestCode.AUTHENTICATE, {"AccessKey": USER, "Signature": proof})
 
 
 async def run(options: argparse.Namespace, directory: str) -> list[float]:
-    """Returns microseconds a request of each window."""
+    """Return the CPU microseconds per request for each window."""
     port = free_port_base(2)
     replica = {
         "id": "r",
@@ -225,7 +222,7 @@ async def run(options: argparse.Namespace, directory: str) -> list[float]:
 
 
 def main() -> None:
-    """Prints the figure."""
+    """Run the benchmark and print the result."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--requests", type=int, default=100_000)
     parser.add_argument("--connections", type=int, default=1)

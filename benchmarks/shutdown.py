@@ -1,12 +1,12 @@
-"""Ends programs at random moments and looks for what they had taken.
+"""Check that clients stopped at random times lose no messages and do not hang.
 
-    python benchmarks/shutdown.py --moments 1000 [--seed 1] [--side-by-side 8] [KIND ...]
+    python benchmarks/shutdown.py --moments 1000 [--seed 1] [KIND ...]
 
-Each moment is a program of its own, a producer, a consumer of some kind, `dledger produce` or
-`dledger consume`, that gets SIGTERM, SIGINT twice, or has its task cancelled. A message that a
-producer took must be stored, or be said not to be; one that a consumer did not handle must come to
-the next member of its group. The table counts what is lost, what came twice, and which programs did
-not end in time. Ends with 1 if something was lost or hangs.
+Each "moment" runs one program: a producer, a consumer, `dledger produce` or `dledger consume`. The
+program gets SIGTERM, gets SIGINT twice, or has its task cancelled. A message that a producer
+accepted must be stored or reported as not stored. A message that a consumer did not handle must
+reach the next member of its consumer group. The table counts losses, duplicates and hangs. Exit
+code 1 means a loss or a hang.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger import Admin, Message, Producer, PullConsumer
 
-MESSAGES = 200  # that each consumer finds
-_MANY = 5000  # for a command, which does nothing with them
-_LATEST_S = 0.6  # after the start of a program, or of its work
-_AT_WORK = 0.7  # of all moments; the others come while programs start
+MESSAGES = 200  # backlog of each consumer
+_MANY = 5000  # backlog of `dledger consume`, which has no handler delay
+_LATEST_S = 0.6  # maximum delay of the signal after startup or the first message
+_AT_WORK = 0.7  # fraction of signals sent during work; the rest arrive during startup
 _START_S = 60.0
 _TWICE_S = 0.8
-_PROMISED_S = 30.0  # a send may take 10 s, handlers 10, and the machine is busy
-_SILENCE_S = 60.0  # of a second life, until what is missing is lost
+_PROMISED_S = 30.0  # exit timeout: 10 s for a send, 10 s for handlers, and a margin
+_SILENCE_S = 60.0  # idle time of the second consumer before messages count as lost
 _LINE_BYTES = 10
 
 ENDS = {"SIGTERM": signal.SIGTERM, "SIGINT twice": signal.SIGINT, "cancelled": signal.SIGUSR1}
@@ -64,9 +64,9 @@ ROWS = [
 
 @dataclass
 class Row:
-    """What became of all moments of one kind of program and one kind of end.
+    """Totals for one kind of program and one way of stopping it.
 
-    `at_work` counts those at which the program had begun with messages, and was not done with them.
+    `at_work` counts the runs that were stopped after the first message and before the last.
     """
 
     moments: int = 0
@@ -80,7 +80,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Moment:
-    """One program and its end."""
+    """Parameters of one run: the program, and how and when it is stopped."""
 
     number: int
     kind: str
@@ -91,12 +91,12 @@ class Moment:
 
     @property
     def name(self) -> str:
-        """Group and bodies are called so."""
+        """The consumer group name and the prefix of message bodies."""
         return f"m{self.number}"
 
 
 class Life:
-    """One program from its start to its end, with what it said."""
+    """A child process and its captured output."""
 
     def __init__(self, nursery: Nursery, job: dict[str, str], stdin: int | None = None) -> None:
         self.is_hanging = False
@@ -111,11 +111,11 @@ class Life:
             os.close(source)
 
     def end(self, moment: Moment, is_at_work: Callable[[], object] | None = None) -> None:
-        """Ends it as the moment says.
+        """Stop the program as `moment` specifies.
 
         Args:
-            moment: When, and how.
-            is_at_work: Tells whether it has begun; by default it has once it says something.
+            moment: The signal and its timing.
+            is_at_work: Returns whether work has begun. Any output also counts as work.
         """
         give_up = time.monotonic() + _START_S
         while moment.at_work and time.monotonic() < give_up:
@@ -130,7 +130,7 @@ class Life:
         self.join()
 
     def join(self) -> None:
-        """Waits for its end; kills it when that takes too long."""
+        """Wait for the program to exit, and kill it after a timeout."""
         if not self._read(time.monotonic() + _PROMISED_S):
             self.is_hanging = True
             self._child.send_signal(signal.SIGKILL)
@@ -139,7 +139,7 @@ class Life:
         os.close(self._output)
 
     def read_until(self, wanted: set[str]) -> None:
-        """Reads until it has said all of this, or nothing for long; then ends it."""
+        """Read until all `wanted` lines arrive or output stalls, then stop the program."""
         size, until = -1, 0.0
         while wanted - set(self.lines()):
             if len(self._said) > size:
@@ -152,16 +152,16 @@ class Life:
         self.join()
 
     def lines(self) -> list[str]:
-        """Returns the whole lines that it has said."""
+        """Return the complete lines of stdout."""
         return self._said.decode().split("\n")[:-1]
 
     def complaints(self) -> str:
-        """Returns what it said on standard error."""
+        """Return the content of stderr."""
         self._log.seek(0)
         return self._log.read().decode(errors="replace")
 
     def _read(self, until: float) -> bool:
-        """Takes what it says until some time; returns whether it has ended."""
+        """Read stdout until the deadline and return whether it was closed."""
         while (left := until - time.monotonic()) > 0:
             if select.select([self._output], [], [], left)[0]:
                 data = os.read(self._output, 1 << 16)
@@ -172,7 +172,7 @@ class Life:
 
 
 class Trial:
-    """All moments on one cluster."""
+    """All runs against one cluster."""
 
     def __init__(self, nursery: Nursery, nameserver: str) -> None:
         self._nursery = nursery
@@ -182,7 +182,7 @@ class Trial:
         self.rows = {row: Row() for row in ROWS}
 
     def prepare(self) -> None:
-        """Makes the topics, and messages for all consumers."""
+        """Create the topics and the consumers' backlog."""
         with Admin(nameserver=self._nameserver) as admin:
             for topic in ("taken", "given", "given-many"):
                 admin.create_topic(topic, queue_count=4)
@@ -193,7 +193,7 @@ class Trial:
                 producer.submit(Message("given-many", b"%d" % number), queue=number % 4)
 
     def run(self, moment: Moment) -> None:
-        """Starts a program, ends it, and notes what is found at once."""
+        """Start and stop one program, and record the result."""
         if moment.kind in PRODUCERS:
             self._run_producer(moment)
         elif moment.kind == "dledger produce":
@@ -202,7 +202,7 @@ class Trial:
             self._run_consumer(moment)
 
     def compare(self) -> None:
-        """Looks whether what producers were told is so."""
+        """Check the outcomes that producers reported against the stored messages."""
         with PullConsumer("looks", nameserver=self._nameserver) as consumer:
             stored: Counter[str] = Counter()
             for queue in consumer.queues("taken"):
@@ -234,7 +234,7 @@ class Trial:
         life = self._start(moment, "taken")
         life.end(moment)
         told = dict(line.split(" ") for line in life.lines() if line != BEGUN)
-        # After a second Ctrl-C no loop is left on which the program could hear of its messages.
+        # After a second Ctrl-C, no event loop is left to complete the send futures.
         untold = "closed with messages under way" in life.complaints()
         with self._lock:
             self._claims.append((moment, told, untold))
@@ -261,7 +261,7 @@ class Trial:
         )
 
     def _run_command(self, moment: Moment) -> None:
-        """Fills a pipe; what the command has not taken is still in it when it has ended."""
+        """Feed `dledger produce` from a pipe. Unread input stays in the pipe at exit."""
         with Admin(nameserver=self._nameserver) as admin:
             admin.create_topic(moment.name, queue_count=1)
         reading, writing = os.pipe()
@@ -335,7 +335,7 @@ def _waiting_bytes(pipe: int) -> int:
 
 
 def moments(count: int, seed: int, kinds: list[str]) -> list[Moment]:
-    """Returns moments for each row in turn."""
+    """Return `count` random moments, in round robin over the table rows."""
     chance = random.Random(seed)
     rows = [row for row in ROWS if not kinds or row[0] in kinds]
     found = []
@@ -348,9 +348,9 @@ def moments(count: int, seed: int, kinds: list[str]) -> list[Moment]:
 
 
 def main() -> int:
-    """Runs the command line; returns the exit code."""
+    """Run the check and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("kinds", nargs="*", metavar="KIND", help="all by default")
+    parser.add_argument("kinds", nargs="*", metavar="KIND", help="programs to run (default: all)")
     parser.add_argument("--moments", type=int, default=len(ROWS))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--side-by-side", type=int, default=8)
@@ -374,7 +374,7 @@ def main() -> int:
 
 
 def report(rows: dict[tuple[str, str], Row]) -> int:
-    """Prints the table; returns 1 if it shows a fault."""
+    """Print the table. Return 1 if it shows a loss or a hang."""
     print(f"{'':35} moments  at work  messages   lost  repeated  hanging")
     for (kind, end), row in rows.items():
         if row.moments:

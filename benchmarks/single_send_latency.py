@@ -1,11 +1,11 @@
-"""One send after the other, to clusters of several checkouts in turns of twenty.
+"""Latency of sequential sends, compared across checkouts in batches of twenty.
 
     python benchmarks/single_send_latency.py [--sends 3000] [PYTHON=]CHECKOUT ...
 
-All clusters run at the same time and take turns many times a second, so the ratios to the first
-hold on a machine whose speed changes: two clones of one commit differ by up to 10 %, so name each
-several times. A checkout's servers are run by this Python or by the one that is named. Prints
-latencies, the servers' processor time for a send, and the ratios.
+All clusters run at once and the client switches between them many times a second, so the ratios to
+the first checkout hold even if the machine's speed varies. Two clones of one commit differ by up to
+10%, so list each checkout several times. Servers run with PYTHON, or else with this interpreter.
+Prints latencies, server CPU time per send, and the ratios.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from dledger.bench.statistics import percentile
 
 TURN = 20
 WARM_UP_TURNS = 10
-# Run in the checkout, with its own code; ends with its standard input.
+# Runs in the checkout, with that checkout's code, until stdin is closed.
 SERVE = """
 import json, sys, tempfile
 from pathlib import Path
@@ -49,14 +49,14 @@ with tempfile.TemporaryDirectory(prefix="dledger-lone-") as place:
 
 
 class Turn(NamedTuple):
-    """What some sends took."""
+    """Latencies and server CPU time of one batch of sequential sends."""
 
     seconds: list[float]
     processor_s: float
 
 
 async def measure(clusters: list[tuple[str, list[int]]], sends: int) -> list[list[Turn]]:
-    """Returns the turns of each cluster."""
+    """Return the measured batches of each cluster."""
     found: list[list[Turn]] = [[] for _ in clusters]
     async with contextlib.AsyncExitStack() as stack:
         producers = []
@@ -77,7 +77,7 @@ async def measure(clusters: list[tuple[str, list[int]]], sends: int) -> list[lis
 
 
 def table(names: list[str], found: list[list[Turn]]) -> str:
-    """Returns figures and ratios; those of p50 are medians over the turns."""
+    """Return a table of results and ratios. The p50 ratio is a median over batches."""
     lines = [
         "| checkout | p50, ms | p99, ms | servers, µs a send | ratio of p50 | of processor time |"
     ]
@@ -103,7 +103,7 @@ def table(names: list[str], found: list[list[Turn]]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("checkouts", nargs="+", metavar="[PYTHON=]CHECKOUT")
-    parser.add_argument("--sends", type=int, default=3000, help="to each")
+    parser.add_argument("--sends", type=int, default=3000, help="sends per checkout")
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
         clusters = []
@@ -117,7 +117,7 @@ def main() -> None:
                 stdout=subprocess.PIPE,
                 text=True,
             )
-            stack.enter_context(server)  # closes its input, and waits
+            stack.enter_context(server)  # on exit, closes stdin and waits
             clusters.append(json.loads(server.stdout.readline()))
         print(table(options.checkouts, asyncio.run(measure(clusters, options.sends))))
 

@@ -1,9 +1,9 @@
-"""One message per request, many requests under way, as official clients send.
+"""Throughput with one message per request and many in flight, as official clients send.
 
-    python benchmarks/single_send_throughput.py --size 1024 --window 1000 --queues 4 --connections 1
+    python benchmarks/single_send_throughput.py --size 1024 --window 1000
 
-The client only counts answers, so that the broker is measured. Beside the rate stands the processor
-time of each process per message, which other work on the machine hardly changes.
+The client only counts responses, so the broker is the bottleneck. The output also has each
+process's CPU time per message, which other load hardly affects.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CONNECTING_MAX = 50
 
 
 class _Sender(asyncio.Protocol):
-    """Keeps `window` requests under way until `count` are answered."""
+    """A protocol that keeps `window` requests in flight until `count` have completed."""
 
     def __init__(self, topic: str, queues: int, size: int, count: int, window: int) -> None:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -48,7 +48,7 @@ class _Sender(asyncio.Protocol):
 
     @staticmethod
     def _frame(topic: str, queue: int, size: int) -> tuple[bytes, bytes]:
-        """Returns a request before and after its opaque, which has nine digits."""
+        """Return the parts of a request frame before and after its nine-digit opaque."""
         header = {
             "a": "bench",
             "b": topic,
@@ -113,7 +113,7 @@ class _Sender(asyncio.Protocol):
 async def send(
     address: str, topic: str, options: argparse.Namespace, connections: int = 1
 ) -> dict[str, float]:
-    """Sends all messages, shared out to so many connections as the window is; returns figures."""
+    """Split the messages and window over the connections. Return rate and latency."""
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
     share, window = options.messages // connections, max(1, options.window // connections)
@@ -126,7 +126,7 @@ async def send(
 
     senders: list[_Sender] = []
     while len(senders) < connections:
-        # No more at a time than the listener's backlog takes.
+        # Connect in batches that fit the listen backlog.
         count = min(CONNECTING_MAX, connections - len(senders))
         senders += await asyncio.gather(*(connect() for _ in range(count)))
     started = time.perf_counter()
@@ -145,7 +145,7 @@ async def send(
 
 
 async def leader_of(nameserver: str, topic: str, queues: int) -> str:
-    """Creates the topic; returns the address of its leader."""
+    """Create the topic and return the address of its leader."""
     async with AsyncAdmin(nameserver=nameserver) as admin:
         await admin.create_topic(topic, queue_count=queues)
         cluster = await admin.cluster()
@@ -153,7 +153,7 @@ async def leader_of(nameserver: str, topic: str, queues: int) -> str:
 
 
 def main() -> None:
-    """Runs the rounds and prints their median."""
+    """Run the rounds and print the medians."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--messages", type=int, default=100_000)
     parser.add_argument("--size", type=int, default=1024)

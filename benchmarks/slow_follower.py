@@ -1,4 +1,4 @@
-"""A follower is stopped under load, for half a minute: what that costs the leader and the others.
+"""Throughput, memory and catch-up time when a follower is suspended under load.
 
 .venv/bin/python benchmarks/slow_follower.py --stopped-s 30
 """

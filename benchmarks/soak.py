@@ -1,14 +1,14 @@
-"""Half an hour in users' hands: mixed load, kills, thousands of idle connections; then a verdict.
+"""Soak test with mixed load, replica kills and thousands of idle connections.
 
-A cluster of three real replicas gets every kind of message, read by every kind of consumer, while
-a topic grows, shrinks, and is deleted and created again. Two of the replicas are killed again and
-again, one at a time; the third lives through it all.
+    .venv/bin/python benchmarks/soak.py --minutes 30
 
-.venv/bin/python benchmarks/soak.py --minutes 30
+A three-replica cluster gets every kind of message, read by every kind of consumer, while one topic
+is expanded, shrunk, deleted and recreated. Two of the replicas are killed repeatedly, one at a
+time. The third runs throughout.
 
-At the end nothing that was acknowledged may be lost or unconsumed, and what each process takes of
-memory, descriptors and threads must not have grown. Exit code: 0 all well, 4 something is wrong, 5
-it could not be judged.
+At the end, every acknowledged message must have been consumed, and no process may have leaked
+memory, file descriptors or threads. Exit code: 0 for a pass, 4 for a violation, 5 if the run was
+inconclusive.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from cli.cluster.layout import ClusterSpec
 from dledger.errors import DLedgerError
 
 SOAKING = Path(__file__).resolve().parent / "soaking"
-# The newest messages stay in memory up to a limit, which a few minutes shall reach.
+# Keep the tail cache small, so that it fills within a few minutes.
 SETTINGS = {"store": {"tail_cache_bytes": 4 << 20}}
 LOOK_S = 2.0
 SHOW_S = 15.0
 BETWEEN_KILLS_S = (25.0, 60.0)
 DOWN_S = (1.0, 15.0)
-END_S = 200.0  # the load drains, then its clients close
+END_S = 200.0  # time for the load to drain and its clients to close
 
 
 class NotJudgedError(Exception):
-    """The run came to no verdict."""
+    """The run was inconclusive."""
 
 
 class Clients:
-    """A process of `benchmarks/soaking`, and the newest line of what it says."""
+    """A client process from `benchmarks/soaking` and its latest status line."""
 
     def __init__(self, program: str, *arguments: str) -> None:
         self.name = program
@@ -56,14 +56,14 @@ class Clients:
             [sys.executable, str(SOAKING / f"{program}.py"), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C is for the one who ends them
+            start_new_session=True,  # the harness handles Ctrl-C and stops the clients
         )
         self._reader = threading.Thread(target=self._read, args=(self._process.stdout,))
         self._reader.start()
 
     @property
     def pid(self) -> int | None:
-        """Of the process, None if it has ended."""
+        """The process id, or None after exit."""
         return None if self._process.poll() is not None else self._process.pid
 
     def _read(self, lines: IO[bytes]) -> None:
@@ -71,7 +71,7 @@ class Clients:
             self.newest = json.loads(line)
 
     def finish(self, timeout_s: float) -> int | None:
-        """Lets it end; returns its exit code, None if it had to be killed."""
+        """Stop the process. Return its exit code, or None if it had to be killed."""
         if self._process.stdin is not None:
             self._process.stdin.close()
         try:
@@ -85,7 +85,7 @@ class Clients:
 
 
 class Soak:
-    """One run."""
+    """One soak test run."""
 
     def __init__(self, cluster: LocalCluster, options: argparse.Namespace) -> None:
         self._cluster = cluster
@@ -96,11 +96,11 @@ class Soak:
         self._names = [process.name for process in cluster.plans()]
         self._victims = [replica.id for _, replica in cluster.layout.replicas()][1:]
         self._begin = time.monotonic()
-        self._down: tuple[str, float] | None = None  # who is down, until when
+        self._down: tuple[str, float] | None = None  # (killed replica, restart time)
         self.kills = 0
 
     def run(self, folder: Path) -> tuple[list[str], dict[str, Any]]:
-        """Returns what was wrong, and figures."""
+        """Run the test and return its problems and statistics."""
         options, layout = self._options, self._cluster.layout
         addresses = [replica.address for _, replica in layout.replicas()]
         load = Clients(
@@ -113,7 +113,7 @@ class Soak:
             self._revive(at_once=True)
             if ended := self._ended():
                 return ended, {"kills": self.kills}
-            self._say("the load ends; waiting until everything has come")
+            self._say("stopping the load and waiting for outstanding deliveries")
             code = load.finish(END_S)
         finally:
             for clients in self._clients:
@@ -121,7 +121,7 @@ class Soak:
         figures = dict(load.newest)
         problems = figures.pop("problems", None)
         if code != 0 or problems is None:
-            raise NotJudgedError(f"the clients ended with {code}")
+            raise NotJudgedError(f"the load process exited with status {code}")
         lives = self._watch.lives()
         figures |= {"kills": self.kills, "processes": [_described(life) for life in lives]}
         return problems + self._ended() + watch.verdict(lives), figures
@@ -133,12 +133,12 @@ class Soak:
             for name in self._names:
                 pid = self._cluster.pid(name)
                 if pid is None and (self._down is None or name != self._down[0]):
-                    self._say(f"{name} has ended by itself")
+                    self._say(f"{name} exited unexpectedly")
                     return
                 self._watch.look(name, pid, now)
             for clients in self._clients:
                 if clients.pid is None:
-                    raise NotJudgedError(f"the process of {clients.name} has ended")
+                    raise NotJudgedError(f"the {clients.name} process exited unexpectedly")
                 self._watch.look(clients.name, clients.pid, now)
             self._revive()
             if self._down is None and now >= kill_at:
@@ -163,7 +163,7 @@ class Soak:
             self._down = None
 
     def _ended(self) -> list[str]:
-        """Returns which servers have ended by themselves."""
+        """Describe the servers that exited unexpectedly."""
         return [f"{name}: {reason}" for name, reason in self._cluster.failures().items()]
 
     def _show(self) -> None:
@@ -196,9 +196,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=30.0, help="length of the load")
-    parser.add_argument("--rate", type=float, default=200.0, help="messages a second, about")
-    parser.add_argument("--connections", type=int, default=3000, help="idle ones")
+    parser.add_argument("--minutes", type=float, default=30.0, help="duration of the load")
+    parser.add_argument(
+        "--rate", type=float, default=200.0, help=("approximate messages per second")
+    )
+    parser.add_argument("--connections", type=int, default=3000, help="number of idle connections")
     parser.add_argument("--seed", type=int, default=random.randrange(10_000))
     parser.add_argument("--data", type=Path, help="keep the cluster's files in this new folder")
     options = parser.parse_args()

@@ -1,14 +1,13 @@
-"""The whole table of figures, from one run on one machine, beside the limit program's.
+"""The main table of performance results, compared with the limit program.
 
-    make bench                                   about a quarter of an hour, to build/bench.json
-    make bench WRITE=--write                     and into docs/performance.md
+    make bench                           about 15 minutes; to build/bench.json
+    make bench WRITE=--write             also update docs/performance.md
     python benchmarks/table.py --rows paced,batch
-    python benchmarks/table.py --quick           one small round of everything: does it work?
+    python benchmarks/table.py --quick   smoke test with one small round
 
-Each case runs in turns with the limit program (`limit.py`: the same bytes to two peers, synced,
-with nothing around them), so that a disk that is busy for a while spoils both. Figures are medians.
-A rate is compared with the bytes that the limit program moves in the same window, a latency with
-that of a lone group of 1 KiB.
+Each case alternates with the limit program (`disk_ceiling.py`), so that a temporarily busy disk
+affects both. Results are medians. A rate is compared with the limit program's throughput for the
+same window, and a latency with its latency for a single 1 KiB write.
 """
 
 from __future__ import annotations
@@ -40,13 +39,13 @@ from dledger.client.sync.admin import Admin
 from interop.table import replace_between
 
 MIB = 1024 * 1024
-# `dledger bench` sends or reads so many times fewer messages in these cases than it is told.
+# `dledger bench` divides `--messages` by this in the paced case.
 PACED_FEWER = 10
-STORED_OVERHEAD_BYTES = 400  # of a message in the log and in the state, more than it is
+STORED_OVERHEAD_BYTES = 400  # upper estimate per message, in the log and the state
 
 
 class Goal(NamedTuple):
-    """What a row should reach: at least, or at most, this value of a figure."""
+    """A lower or upper bound on one metric of a row."""
 
     figure: str
     value: float
@@ -54,9 +53,9 @@ class Goal(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A line of the table that `dledger bench` can measure.
+    """A table row that `dledger bench` can measure.
 
-    `topic` keeps messages of one size together, for those who read them back.
+    Each message size has its own `topic`, for the cases that read messages back.
     """
 
     name: str
@@ -120,28 +119,28 @@ PAGE = machine.ROOT / "docs" / "performance.md"
 
 
 def resident_mb(pid: int) -> float:
-    """Returns the resident memory of a process in MB."""
+    """Return the resident memory of a process in MB."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return round(pages * os.sysconf("SC_PAGE_SIZE") / 1e6, 1)
 
 
 def private_mb(pid: int) -> float:
-    """Returns the part of it that is not pages of files, which the system takes back at will."""
+    """Return a process's anonymous memory in MB, without reclaimable file pages."""
     for text in Path(f"/proc/{pid}/status").read_text().splitlines():
         name, _, rest = text.partition(":")
         if name == "RssAnon":
             return round(int(rest.split()[0]) * 1024 / 1e6, 1)
-    raise ValueError(f"process {pid} does not say what memory it uses")
+    raise ValueError(f"no RssAnon in /proc/{pid}/status")
 
 
 def servers(cluster: LocalCluster) -> dict[str, int]:
-    """Returns the process ids of all servers that run."""
+    """Return the pids of all running servers, by name."""
     names = ["nameserver-0", *(f"broker-a-{number}" for number in range(3))]
     return {name: pid for name in names if (pid := cluster.pid(name)) is not None}
 
 
 def memory(cluster: LocalCluster, of: Callable[[int], float] = resident_mb) -> float:
-    """Returns the largest memory of a broker in MB."""
+    """Return the memory of the largest broker in MB."""
     found = servers(cluster).items()
     return max(of(pid) for name, pid in found if name.startswith("broker"))
 
@@ -149,7 +148,7 @@ def memory(cluster: LocalCluster, of: Callable[[int], float] = resident_mb) -> f
 def line(
     name: str, figure: str, value: float, goal: float | None, at_most: bool = False, **more: Any
 ) -> dict[str, Any]:
-    """Returns a line of the result."""
+    """Build one result line."""
     reached = None if goal is None else (value <= goal if at_most else value >= goal)
     return {
         "name": name,
@@ -163,7 +162,7 @@ def line(
 
 @contextmanager
 def fresh_cluster() -> Iterator[LocalCluster]:
-    """A cluster of three replicas with nothing in it; its data goes with it."""
+    """Run a new three-replica cluster and delete its data on exit."""
     with (
         tempfile.TemporaryDirectory(prefix="dledger-bench-") as directory,
         LocalCluster(Path(directory), ClusterSpec(port_base=free_port_base(8))) as cluster,
@@ -172,7 +171,7 @@ def fresh_cluster() -> Iterator[LocalCluster]:
 
 
 def base_load(cluster: LocalCluster, options: argparse.Namespace) -> Load:
-    """Returns the load that rows vary."""
+    """Return the default load, which each row modifies."""
     return Load(nameserver=cluster.nameserver, messages=options.messages)
 
 
@@ -180,8 +179,8 @@ def base_load(cluster: LocalCluster, options: argparse.Namespace) -> Load:
 
 
 def at_rest(cluster: LocalCluster, options: argparse.Namespace) -> Lines:
-    """Yields what the cluster uses while nobody uses it."""
-    time.sleep(3)  # what starting has left to do
+    """Yield the CPU and memory usage of the idle cluster."""
+    time.sleep(3)  # let startup work finish
     before = {name: machine.processor_s(pid) for name, pid in servers(cluster).items()}
     time.sleep(options.idle_s)
     used = sum(machine.processor_s(pid) - before[name] for name, pid in servers(cluster).items())
@@ -191,7 +190,7 @@ def at_rest(cluster: LocalCluster, options: argparse.Namespace) -> Lines:
 
 
 def measure_row(row: Row, cluster: LocalCluster, options: argparse.Namespace) -> Lines:
-    """Yields the figures of a case, in turns with the limit program."""
+    """Yield the results of a case, alternating it with the limit program."""
     load = dataclasses.replace(base_load(cluster, options), topic=row.topic, **row.load)
     if row.case in READING:
         fill(load)
@@ -213,7 +212,7 @@ def measure_row(row: Row, cluster: LocalCluster, options: argparse.Namespace) ->
 
 
 def fill(load: Load) -> None:
-    """Sees to it that the topic holds what is to be read."""
+    """Ensure that the topic has enough messages for a read case."""
     with Admin(nameserver=load.nameserver) as admin:
         held = 0
         if load.topic in admin.topics():
@@ -224,7 +223,7 @@ def fill(load: Load) -> None:
 
 
 def limit_of(load: Load, options: argparse.Namespace) -> dict[str, float]:
-    """Returns the limit program's MB/s with the same window, and its latency of a lone group."""
+    """Return the limit program's MB/s for this window, and its single-write latency."""
     window_bytes = max(disk_ceiling.READ_BYTES, load.window * load.size_bytes)
     most = disk_ceiling.measure(options.limit_megabytes, 64 * 1024, window_bytes)
     lone = disk_ceiling.measure(1, 1024, 1024)
@@ -236,12 +235,12 @@ def limit_of(load: Load, options: argparse.Namespace) -> dict[str, float]:
 
 
 def middle(figures: list[dict[str, Any]], name: str) -> float:
-    """Returns the median of a figure."""
+    """Return the median of a metric."""
     return statistics.median(float(entry[name]) for entry in figures)
 
 
 def paced(cluster: LocalCluster, options: argparse.Namespace) -> Lines:
-    """Yields the latency at half of the rate that the same producer reaches at most."""
+    """Yield the latency at half of the producer's maximum rate."""
     load = base_load(cluster, options)
     maxima, figures = [], []
     for _ in range(options.rounds):
@@ -263,7 +262,7 @@ def paced(cluster: LocalCluster, options: argparse.Namespace) -> Lines:
 def one_a_request(
     size: int, goal: float, cluster: LocalCluster, options: argparse.Namespace
 ) -> Lines:
-    """Yields the rate of sends with one message each, as official clients send."""
+    """Yield the rate with one message per request, as official clients send."""
     topic = f"single-{size}"
     address = asyncio.run(single_send_throughput.leader_of(cluster.nameserver, topic, 4))
     shape = argparse.Namespace(queues=4, size=size, messages=options.messages, window=1000)
@@ -283,7 +282,7 @@ def one_a_request(
 
 
 def after_many(_: LocalCluster, options: argparse.Namespace) -> Lines:
-    """Yields the memory of brokers that have taken many messages, on a cluster of its own."""
+    """Yield broker memory after many messages, on a separate cluster."""
     count, size = options.many, 128
     wanted = 3 * 2 * count * (size + STORED_OVERHEAD_BYTES)
     machine.need_disk(Path(tempfile.gettempdir()), wanted, f"{count:,} messages")
@@ -296,14 +295,14 @@ def after_many(_: LocalCluster, options: argparse.Namespace) -> Lines:
             window=4000,
         )
         figures = run_cases(["batch"], load)[0].as_dict()
-        time.sleep(3)  # followers apply the last of them
+        time.sleep(3)  # let the followers finish applying
         more = {"private_mb": memory(cluster, private_mb)}
         name = f"memory of a broker, after {figures['messages']:,} messages"
         yield line(name, "MB", memory(cluster), 250, True, **more)
 
 
 def outage(_: LocalCluster, options: argparse.Namespace) -> Lines:
-    """Yields the memory while a follower stands still under load, on a cluster of its own."""
+    """Yield broker memory with a suspended follower, on a separate cluster."""
     with fresh_cluster() as cluster:
         with Admin(nameserver=cluster.nameserver) as admin:
             admin.create_topic("t", queue_count=1)
@@ -319,14 +318,14 @@ def outage(_: LocalCluster, options: argparse.Namespace) -> Lines:
 
 
 def leader_killed(cluster: LocalCluster, options: argparse.Namespace) -> Lines:
-    """Yields the pauses of a producer when the leader is killed."""
+    """Yield the producer's pauses when the leader is killed."""
     gaps = sorted(asyncio.run(failover.trials(cluster, options.trials)))
     yield line("leader killed", "p50_ms", statistics.median(gaps), 200, True)
     yield line("leader killed", "max_ms", gaps[-1], 600, True)
 
 
 def leader_silent(cluster: LocalCluster, options: argparse.Namespace) -> Lines:
-    """Yields the pause when the leader stands still without closing connections."""
+    """Yield the pause when the leader is suspended with its connections open."""
     count = max(1, options.trials // 3)
     gaps = sorted(asyncio.run(failover.trials(cluster, count, signal.SIGSTOP)))
     yield line("leader silent", "max_ms", gaps[-1], 1200, True)
@@ -345,11 +344,11 @@ ROWS: dict[str, Callable[[LocalCluster, argparse.Namespace], Lines]] = {
 }
 
 
-# --- the run ----------------------------------------------------------------------------------
+# --- command line and output ---
 
 
 def markdown(lines: list[dict[str, Any]]) -> str:
-    """Returns the table for people."""
+    """Format the results as a Markdown table."""
     rows = [
         "| case | figure | measured | goal | ratio to the limit program |",
         "|---|---|---|---|---|",
@@ -366,21 +365,23 @@ def markdown(lines: list[dict[str, Any]]) -> str:
 
 
 def readable(value: float) -> str:
-    """Returns a figure with as many digits as mean something."""
+    """Format a value, without decimals from 1,000 up."""
     return f"{value:,.0f}" if value >= 1000 else f"{value:,}"
 
 
 def chosen(text: str) -> list[str]:
-    """Returns the rows to measure, in the order of the table."""
+    """Parse `--rows` and return the row names in table order."""
     names = {name.strip() for name in text.split(",") if name.strip()}
     unknown = sorted(names - ROWS.keys())
     if unknown:
-        raise argparse.ArgumentTypeError(f"no row {unknown[0]!r}; there are {', '.join(ROWS)}")
+        raise argparse.ArgumentTypeError(
+            f"unknown row {unknown[0]!r}: expected one of {', '.join(ROWS)}"
+        )
     return [name for name in ROWS if name in names]
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
-    """Reads the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--rows", type=chosen, default=list(ROWS), metavar="NAME,...")
     parser.add_argument("--messages", type=int, default=200_000)
@@ -391,9 +392,9 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--outage-s", type=float, default=30.0)
     parser.add_argument("--many", type=int, default=10_000_000)
     parser.add_argument("--limit-megabytes", type=int, default=300)
-    parser.add_argument("--quick", action="store_true", help="small: does everything run?")
+    parser.add_argument("--quick", action="store_true", help="smoke test with small sizes")
     parser.add_argument("--out", type=Path, default=Path("build/bench.json"))
-    parser.add_argument("--write", action="store_true", help="into docs/performance.md")
+    parser.add_argument("--write", action="store_true", help="update docs/performance.md")
     parser.add_argument("--page", type=Path, default=PAGE, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.quick:
@@ -404,7 +405,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
 
 
 def main() -> None:
-    """Measures, prints the table and writes it as JSON."""
+    """Measure, print the table and save it as JSON."""
     options = parse()
     machine.stop_when_told()
     about = machine.facts()

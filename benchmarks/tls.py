@@ -1,11 +1,11 @@
-"""What security costs: rate, latency and processor time of the same loads, in turns.
+"""Cost of TLS or authentication in throughput, latency and CPU time.
 
-.venv/bin/python benchmarks/tls.py --messages 100000 --rounds 3 [--users]
+    .venv/bin/python benchmarks/tls.py --messages 100000 --rounds 3 [--users]
 
-Two clusters of three replicas run side by side and are loaded one after the other: one whose
-replicas and client speak TLS, one without any. With `--users` both speak plain text, and one asks
-who the client is, whose rules allow the benchmark's topic and groups. A ratio is the median of the
-rounds' ratios: what disturbs the machine for a minute then disturbs both sides of it.
+Two three-replica clusters run at once and are loaded alternately: one with TLS between replicas and
+to the client, and one without. With `--users`, both use plaintext, and one authenticates the client
+and authorizes its topic and consumer groups. Each ratio is the median of the per-round ratios, so
+that machine noise affects both sides.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ USER, SECRET = "bench", "what only the load knows"
 
 
 def tls_settings(directory: Path) -> dict[str, Any]:
-    """Certificates of a cluster on loopback, and what its brokers are told of them."""
+    """Create certificates for a loopback cluster and return the brokers' TLS settings."""
     authority = make_authority("benchmark")
     certificate, ca = directory / "server.pem", directory / "ca.pem"
     certificate.write_bytes(make_certificate(authority, "server", ["127.0.0.1"]).pem)
     ca.write_bytes(authority.certificate)
-    # Plain text too, for the questions by which the harness sees that a cluster is up. The replicas
-    # speak TLS to each other all the same.
+    # Permissive mode admits the harness's plaintext readiness probes. Replicas still use TLS with
+    # each other.
     return {"tls": {"mode": "permissive", "certificate": str(certificate), "ca": str(ca)}}
 
 
 def users_settings(directory: Path) -> dict[str, Any]:
-    """What brokers are told that ask who somebody is. The harness asks as the cluster's own."""
+    """Return settings that enable authentication. The harness uses cluster credentials."""
     path = directory / "credentials.toml"
     write_credentials(path, make_credentials())
     os.environ[CREDENTIALS_VARIABLE] = str(path)
@@ -66,7 +66,7 @@ def users_settings(directory: Path) -> dict[str, Any]:
 
 
 async def make_user(nameserver: str, topic: str) -> None:
-    """Makes the load's user."""
+    """Create the user that runs the load."""
     rules = [
         UserRule(resource=f"Topic:{topic}", actions=("Pub", "Sub")),
         UserRule(resource="Group:*", actions=("Sub",)),
@@ -77,13 +77,13 @@ async def make_user(nameserver: str, topic: str) -> None:
 
 
 def servers_s(cluster: LocalCluster) -> float:
-    """Processor time of all servers so far."""
+    """Return the total CPU time of all servers."""
     pids = [cluster.pid(plan.name) for plan in cluster.plans()]
     return processor_s(*(pid for pid in pids if pid is not None))
 
 
 def measure(kind: str, cluster: LocalCluster, work: Measure, load: Load) -> dict[str, Any]:
-    # The nameserver has a certificate of its own making; a check costs nothing after the handshake.
+    # The nameserver's certificate is self-signed. Verifying affects only the handshake.
     os.environ[VARIABLE] = "unverified" if kind == TLS else "0"
     user = {ACCESS_KEY_VARIABLE: USER, SECRET_KEY_VARIABLE: SECRET} if kind == USERS else {}
     os.environ.update(user)
@@ -103,7 +103,7 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=1024)
     parser.add_argument("--window", type=int, default=1000)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--users", action="store_true", help="what the check of users costs")
+    parser.add_argument("--users", action="store_true", help="measure authentication, not TLS")
     options = parser.parse_args()
     other = USERS if options.users else TLS
     kinds = (PLAIN, other)
@@ -129,7 +129,7 @@ def main() -> None:
                 asyncio.run(make_user(clusters[kind].nameserver, load.topic))
         for number in range(options.rounds):
             for work, sized in cases:
-                # Each kind first as often as last.
+                # Alternate the order, so that each kind runs first equally often.
                 for kind in kinds if number % 2 else reversed(kinds):
                     figures = measure(kind, clusters[kind], work, sized)
                     found.setdefault((str(figures["case"]), kind), []).append(figures)

@@ -1,6 +1,6 @@
-"""Starts programs in milliseconds: by forks of a process that has loaded everything they need.
+"""Fork server that starts programs in milliseconds, with their imports preloaded.
 
-Each fork then runs its program as its own main program, and ends as an interpreter does.
+Each child runs its program as the main program and goes through normal interpreter shutdown.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ _REQUEST_BYTES = 4096
 
 
 class Child:
-    """One program under way, with the connection that tells its end."""
+    """A running program and the connection that reports its exit status."""
 
     def __init__(self, connection: socket.socket, pid: int) -> None:
         self._connection = connection
         self.pid = pid
 
     def send_signal(self, number: int) -> None:
-        """Sends a signal; harmless if it has ended: its number is not given to others yet."""
+        """Send a signal. Safe after exit, because the pid is reserved until `wait`."""
         os.kill(self.pid, number)
 
     def wait(self) -> int:
-        """Returns how it ended, as `subprocess` does; only for one that has, or is about to."""
+        """Return the exit status as `subprocess` does. Call only on an exiting child."""
         with self._connection as connection:
             connection.sendall(b"wait")
             return int(connection.recv(16))
 
 
 class Nursery:
-    """The process that forks. Any thread may start children."""
+    """Handle to the fork server process. Thread-safe."""
 
     def __init__(self, directory: Path) -> None:
         self._address = str(directory / "forks")
@@ -53,20 +53,20 @@ class Nursery:
         self._process.stdout.readline()
 
     def start(self, job: dict[str, Any], streams: tuple[int, int, int]) -> Child:
-        """Starts a program with these descriptors as its input, output and complaints."""
+        """Start a program with these descriptors as stdin, stdout and stderr."""
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         connection.connect(self._address)
         socket.send_fds(connection, [json.dumps(job).encode()], list(streams))
         return Child(connection, int(connection.recv(16)))
 
     def close(self) -> None:
-        """Ends it."""
+        """Stop the fork server."""
         self._process.terminate()
         self._process.wait()
 
 
 def serve(address: str) -> dict[str, Any]:
-    """Forks at each request; returns in the child only, with its job."""
+    """Fork for each request. Return the job, in the child only."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(address)
     listener.listen(64)
@@ -105,8 +105,8 @@ if __name__ == "__main__":
     from cli.main import run
 
     with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-        run(["produce", "--help"])  # loads what the first command loads
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal's is for whoever uses this
+        run(["produce", "--help"])  # preload the modules that a command imports
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # leave the terminal's Ctrl-C to the parent
     job = Job(**serve(sys.argv[1]))
     signal.signal(signal.SIGINT, signal.default_int_handler)
     PROGRAMS[job.kind](job)

@@ -1,7 +1,7 @@
-"""Programs as users write them, one a kind of client, that go on until somebody ends them.
+"""Typical user programs, one per kind of client, that run until they are signalled.
 
-Producers take numbered messages and tell at their end what they know of each; consumers tell each
-message once they have handled it.
+Producers send numbered messages and print the outcome of each at exit. Consumers print each message
+after handling it.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from dledger import (
 )
 
 BEGUN = "begun"
-_PAUSE_S = 0.0005  # between two messages of a producer
+_PAUSE_S = 0.0005  # between sends
 _HANDLING_S = 0.002
 _INVISIBLE_S = 3.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """What a program is to do.
+    """Parameters of one program.
 
     Attributes:
-        name: Begins each body that it sends; a consumer's group.
+        name: Prefix of each body that a producer sends, or a consumer's group.
     """
 
     kind: str
@@ -51,7 +51,7 @@ class Job:
 
 
 def tell(text: str) -> None:
-    """Writes a line at once."""
+    """Write a line to stdout, unbuffered."""
     os.write(1, text.encode() + b"\n")
 
 
@@ -59,7 +59,7 @@ def tell(text: str) -> None:
 
 
 def tell_outcomes(sends: dict[int, Any]) -> None:
-    """Tells what is known of each message: stored, refused, unknown; or nothing at all."""
+    """Print each send's outcome: stored, refused, unknown, or nothing if pending."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for number, send in sends.items():
         outcome = "nothing"
@@ -71,7 +71,7 @@ def tell_outcomes(sends: dict[int, Any]) -> None:
 
 
 def send_in_threads(job: Job) -> None:
-    """Ends by `SystemExit` or `KeyboardInterrupt`, wherever it is."""
+    """Send until `SystemExit` or `KeyboardInterrupt` is raised at an arbitrary point."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     sends: dict[int, Any] = {}
     try:
@@ -85,7 +85,7 @@ def send_in_threads(job: Job) -> None:
 
 
 def send_on_loop(job: Job) -> None:
-    """Ends when its task is cancelled, by whomever."""
+    """Send until the task is cancelled."""
     sends: dict[int, Any] = {}
 
     async def work() -> None:
@@ -106,7 +106,7 @@ def _own(job: Job) -> bytes:
 
 
 def _run_task(work: Callable[[], Any]) -> None:
-    """Runs work as a task beside others, which SIGTERM and SIGUSR1 cancel."""
+    """Run `work` in a separate task, which SIGTERM and SIGUSR1 cancel."""
 
     async def main() -> None:
         task = asyncio.create_task(work())
@@ -121,7 +121,7 @@ def _run_task(work: Callable[[], Any]) -> None:
 
 
 def handle(message: Any) -> None:
-    """Takes a moment, and tells that it was there."""
+    """Simulate work, then print the message body."""
     time.sleep(_HANDLING_S)
     tell(message.body.decode())
 
@@ -135,7 +135,7 @@ def _settings(job: Job) -> dict[str, Any]:
 
 
 def push_in_threads(job: Job) -> None:
-    """Is closed by the handler of SIGTERM."""
+    """Run a push consumer that the SIGTERM handler closes."""
     consumer = PushConsumer(job.name, **_settings(job))
     signal.signal(signal.SIGTERM, lambda *_: consumer.close())
     with consumer:
@@ -143,7 +143,7 @@ def push_in_threads(job: Job) -> None:
 
 
 def push_on_loop(job: Job) -> None:
-    """Handles with coroutines, several at a time."""
+    """Run a push consumer with concurrent coroutine handlers."""
 
     async def take(message: Any) -> None:
         await asyncio.sleep(_HANDLING_S)
@@ -157,7 +157,7 @@ def push_on_loop(job: Job) -> None:
 
 
 def iterate(job: Job) -> None:
-    """A `for` loop over an ordered consumer."""
+    """Iterate over an ordered consumer with a `for` loop."""
     consumer = PushConsumer(job.name, ordered=True, **_settings(job))
     signal.signal(signal.SIGTERM, lambda *_: consumer.stop())
     with consumer:
@@ -166,7 +166,7 @@ def iterate(job: Job) -> None:
 
 
 def receive_in_threads(job: Job) -> None:
-    """Acknowledges each message after handling it."""
+    """Run a simple consumer that acknowledges each message after handling it."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     with SimpleConsumer(job.name, **_settings(job)) as consumer:
         while True:
@@ -176,7 +176,7 @@ def receive_in_threads(job: Job) -> None:
 
 
 def receive_on_loop(job: Job) -> None:
-    """The same with coroutines."""
+    """Run an async simple consumer that acknowledges each message after handling it."""
 
     async def work() -> None:
         async with AsyncSimpleConsumer(job.name, **_settings(job)) as consumer:
@@ -189,7 +189,7 @@ def receive_on_loop(job: Job) -> None:
 
 
 def pull_in_threads(job: Job) -> None:
-    """Commits after each batch."""
+    """Run a pull consumer that commits after each batch."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     with PullConsumer(job.name, nameserver=job.nameserver) as consumer:
         for queue in _round(consumer.queues(job.topic)):
@@ -199,7 +199,7 @@ def pull_in_threads(job: Job) -> None:
 
 
 def pull_on_loop(job: Job) -> None:
-    """The same with coroutines."""
+    """Run an async pull consumer that commits after each batch."""
 
     async def work() -> None:
         async with AsyncPullConsumer(job.name, nameserver=job.nameserver) as consumer:
@@ -219,12 +219,12 @@ def _round(queues: list[Any]) -> Iterator[Any]:
 
 
 def produce(job: Job) -> None:
-    """`dledger produce` of what comes through a pipe."""
+    """Run `dledger produce` with input from a pipe."""
     _command("produce", job.topic, "--nameserver", job.nameserver)
 
 
 def consume(job: Job) -> None:
-    """`dledger consume` into a pipe."""
+    """Run `dledger consume` with output to a pipe."""
     place = ("--nameserver", job.nameserver)
     _command("consume", job.topic, "--group", job.name, "--from", "earliest", *place)
 

@@ -1,4 +1,4 @@
-"""The clusters that experiments run on, and what is measured of any of them."""
+"""Cluster setup and measurements shared by the scaling experiments."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from dledger.bench import Load
 _POLL_S = 0.005
 START_TIMEOUT_S = 300.0
 GROUP_BYTES = 64 * 1024
-# Of a message beside its body: in the log and, with its unique key, in the state and its copies.
+# Bytes per message besides the body: log, unique key in the state, and state copies.
 STORED_OVERHEAD_BYTES = 500
 
 
 class WatchedCluster(LocalCluster):
-    """A cluster whose brokers note how long their event loops stand still."""
+    """A cluster whose brokers record their event loop stalls."""
 
     def plans(self) -> list[ProcessPlan]:
-        """Returns how each process is started: brokers with a watch."""
+        """Return the process plans, with the instrumented broker in place of the usual."""
         module = "benchmarks.growing.watched_broker"
         return [
             replace(process, module=module) if process.module == "broker" else process
@@ -49,19 +49,19 @@ def cluster_of(
     groups: int = 1,
     settings: Mapping[str, Any] | None = None,
 ) -> Iterator[LocalCluster]:
-    """A fresh cluster; what it has written goes with it.
+    """Run a new cluster and delete its data on exit.
 
     Args:
-        setup: Says where.
-        disk_bytes: What each replica will write at most.
-        kind: Of the cluster.
+        setup: Provides the parent directory.
+        disk_bytes: Maximum that each replica will write.
+        kind: The cluster class.
         replicas, groups, settings: See `ClusterSpec`.
 
     Raises:
-        DiskShortError: The disk has no room for that.
+        InsufficientDiskError: There is not enough free disk space.
     """
     wanted = disk_bytes * replicas * groups
-    machine.need_disk(Path(setup.directory), wanted, f"a cluster of {replicas * groups}")
+    machine.need_disk(Path(setup.directory), wanted, f"a cluster of {replicas * groups} replicas")
     with tempfile.TemporaryDirectory(prefix="dledger-growth-", dir=setup.directory) as directory:
         spec = ClusterSpec(replicas=replicas, groups=groups, settings=settings or {})
         spec = replace(spec, port_base=free_port_base(spec.port_count))
@@ -70,7 +70,7 @@ def cluster_of(
 
 
 def limit_rate(setup: Setup, load: Load, replicas: int = 3) -> float:
-    """Returns the MB/s of the limit program with the window of a load."""
+    """Return the limit program's MB/s with the same window as `load`."""
     window_bytes = max(disk_ceiling.READ_BYTES, load.window * load.size_bytes)
     figures = disk_ceiling.measure(setup.limit_megabytes, GROUP_BYTES, window_bytes, replicas)
     return figures["megabytes_per_s"]
@@ -79,7 +79,7 @@ def limit_rate(setup: Setup, load: Load, replicas: int = 3) -> float:
 def in_turns(
     setup: Setup, load: Load, measure: Callable[[], float], replicas: int = 3
 ) -> tuple[float, float]:
-    """Returns the medians of a rate and of the limit program's MB/s, measured in turns."""
+    """Alternate `measure` with the limit program and return both median rates."""
     rates, limits = [], []
     for _ in range(setup.rounds):
         limits.append(limit_rate(setup, load, replicas))
@@ -88,17 +88,17 @@ def in_turns(
 
 
 def messages_per_s(case: str, load: Load) -> float:
-    """Returns the rate of one of `dledger bench`'s cases."""
+    """Return the message rate of a `dledger bench` case."""
     return run_cases([case], load)[0].messages_per_s
 
 
 def log_bytes(cluster: LocalCluster) -> int:
-    """Returns what the log of the first group takes on its longest replica."""
+    """Return the largest log size among the replicas of the first broker group."""
     return max(replica.log_bytes or 0 for replica in cluster.status().groups[0].replicas)
 
 
 def start_ups_s(cluster: LocalCluster, trials: int) -> list[float]:
-    """Kills a follower and starts it; returns how long until it has what the leader had."""
+    """Kill and restart a follower `trials` times, and return the catch-up times."""
     times = []
     for _ in range(trials):
         group = cluster.wait(failover.all_caught_up, START_TIMEOUT_S).groups[0]
@@ -116,18 +116,18 @@ def start_ups_s(cluster: LocalCluster, trials: int) -> list[float]:
 
 
 def applied_index(address: str) -> int:
-    """Returns what a replica has applied, -1 while it does not answer."""
+    """Return a replica's applied index, or -1 if it does not respond."""
     table = probe.broker_runtime(address, timeout_s=1.0)
     return -1 if table is None else int(table["appliedIndex"])
 
 
 def fail_overs_ms(cluster: LocalCluster, trials: int) -> list[float]:
-    """Kills the leader; returns how long until a producer's next send is acknowledged."""
+    """Kill the leader `trials` times. Return the times to the next acknowledged send."""
     return asyncio.run(failover.trials(cluster, trials))
 
 
 def read_bytes(pid: int) -> int:
-    """Returns what a process has had read from the disk; 0 where the system does not tell."""
+    """Return the bytes that a process has read from disk, or 0 if unavailable."""
     try:
         text = Path(f"/proc/{pid}/io").read_text()
     except OSError:

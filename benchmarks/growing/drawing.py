@@ -1,4 +1,4 @@
-"""Draws plots as SVG. The only module that needs matplotlib."""
+"""SVG rendering of plots. The only module that needs matplotlib."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ _GREY = "#777777"
 
 
 def draw(plot: Plot, path: Path) -> None:
-    """Writes a plot. The same plot gives the same bytes."""
-    # Text stays text: a tenth of the size, and it can be searched.
+    """Write a plot to `path`. The output is deterministic."""
+    # Keep text as text: the file is searchable and a tenth of the size.
     with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": plot.name}):
         figure = Figure(figsize=(WIDTH_IN, HEIGHT_IN), layout="constrained")
         axes = figure.add_subplot()
@@ -40,7 +40,7 @@ def draw(plot: Plot, path: Path) -> None:
 
 
 def heading(plot: Plot) -> str:
-    """Returns the title: with the exponent of the first series, if there is one."""
+    """Return the title, with the exponent of the first series if it has one."""
     if plot.over_time or plot.series[0].law is None:
         return plot.title
     return f"{plot.title}: exponent {plot.series[0].law}"
@@ -89,7 +89,7 @@ def _scales(axes: Axes, plot: Plot) -> None:
     values = [point.y for series in plot.series for point in series.points]
     values += [p.limit for series in plot.series for p in series.points if p.limit is not None]
     low, high = min(values), max(values)
-    # At least a factor of ten, or noise would look like a trend.
+    # Span at least a factor of ten, so that noise does not look like a trend.
     if high < 10 * low:
         middle = (low * high) ** 0.5
         low, high = middle / 10**0.5, middle * 10**0.5

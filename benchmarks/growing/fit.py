@@ -1,4 +1,4 @@
-"""How a figure grows with what it depends on: y = factor * x ** exponent. Pure."""
+"""Power-law fit: y = factor * x ** exponent."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class PowerLaw:
-    """The straight line through points on two logarithmic scales.
+    """A straight line on a log-log plot.
 
     Attributes:
-        exponent: 0: does not depend on x; 1: in proportion to it; -1: inversely.
-        error: Standard error of the exponent; None with two points, which always fit.
-        factor: y at x = 1.
+        exponent: 0 is constant, 1 is proportional to x, -1 is inversely proportional.
+        error: Standard error of the exponent. None for two points, which always fit.
+        factor: The value of y at x = 1.
     """
 
     exponent: float
@@ -22,7 +22,7 @@ class PowerLaw:
     factor: float
 
     def at(self, x: float) -> float:
-        """Returns the y of the line."""
+        """Return the fitted y at `x`."""
         return float(self.factor * x**self.exponent)
 
     def __str__(self) -> str:
@@ -32,12 +32,12 @@ class PowerLaw:
 
 
 def fit(points: Sequence[tuple[float, float]]) -> PowerLaw | None:
-    """Returns the law that fits best: least squares over the logarithms.
+    """Fit a power law by least squares over the logarithms.
 
-    Points at or below 0 have no logarithm and do not count.
+    Points with a coordinate of 0 or less are ignored.
 
     Returns:
-        None if fewer than two different x are left.
+        None if fewer than two distinct x values remain.
     """
     logs = [(math.log(x), math.log(y)) for x, y in points if x > 0 and y > 0]
     if len({x for x, _ in logs}) < 2:

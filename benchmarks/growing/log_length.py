@@ -1,4 +1,4 @@
-"""The experiment on the log's length: one log grows, and at each length everything is measured."""
+"""Log length experiment: one log is filled in steps and measured after each step."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from dledger.bench import Load
 TOPIC = "growth"
 GB = 1e9
 BODY_BYTES = 1024
-# So much of a log is body: the rest are headers, properties and the index of each entry.
+# Fraction of the log that is bodies. The rest is headers, properties and entry indexes.
 STORED_SHARE = 0.75
-SHARES = (0.03, 0.1, 0.2, 0.4, 0.7, 1.0)  # of the final length
+SHARES = (0.03, 0.1, 0.2, 0.4, 0.7, 1.0)  # fractions of the final length
 PACED_MB_PER_S = 50.0
 FASTEST_PER_S = 100_000
 TAIL_LOSS_MAX_PERCENT = 20.0
 
 
 def log_length(setup: Setup) -> Outcome:
-    """Fills a log and measures on the way."""
+    """Fill a log and measure at each length."""
     disk_bytes = stored_bytes(setup) * (1 + STORED_OVERHEAD_BYTES / BODY_BYTES / 2)
     with cluster_of(setup, disk_bytes=disk_bytes) as cluster:
         load = Load(nameserver=cluster.nameserver, topic=TOPIC, messages=setup.messages)
@@ -48,19 +48,19 @@ def log_length(setup: Setup) -> Outcome:
 
 
 def stored_bytes(setup: Setup) -> float:
-    """Returns the log's length in the end at most: measuring at each length adds to it."""
+    """Return an upper bound of the final log size, including measurement traffic."""
     published = (setup.rounds + 2) * setup.messages + 3 * setup.phase_s * FASTEST_PER_S
     added = published * BODY_BYTES / STORED_SHARE
     return max(setup.log_gb * GB, len(wanted(setup)) * added) + added
 
 
 def wanted(setup: Setup) -> list[float]:
-    """Returns the lengths to measure at, as shares of the last one."""
+    """Return the lengths to measure at, as fractions of the final length."""
     return [0.5, 1.0] if setup.quick else list(SHARES)
 
 
 class Length:
-    """What is measured at one length of the log."""
+    """The measurements at one log length."""
 
     def __init__(self, setup: Setup, cluster: LocalCluster, load: Load, gb: float) -> None:
         self._setup = setup
@@ -74,7 +74,7 @@ class Length:
         self.pauses_ms: list[float] = []
 
     def measure(self) -> None:
-        """Fills the log up to here, then measures."""
+        """Fill the log to this length, then measure."""
         setup, cluster = self._setup, self._cluster
         self._fill()
         before = log_bytes(cluster)
@@ -82,7 +82,7 @@ class Length:
         warm = self._tail_while("tail", PACED_MB_PER_S)
         cold = self._tail_while("head", PACED_MB_PER_S)
         full = self._tail_while("head", None)
-        # Once before and once after the readers: what changes by itself is not theirs.
+        # Average a run before and a run after the readers, to cancel out drift.
         alone = statistics.mean((alone, self._publish()))
         self.tails = {"alone": alone, "warm": warm["tail"], "cold": cold["tail"]}
         self.tails["full"] = full["tail"]
@@ -106,7 +106,7 @@ class Length:
         return run_cases(["send"], self._load)[0].messages_per_s
 
     def _tail_while(self, where: str, mb_per_s: float | None) -> dict[str, float]:
-        """Returns the publish rate while another process reads at one end of the log."""
+        """Measure the publish rate while another process reads one end of the log."""
         forget_pages(self._cluster)
         pids = [self._cluster.pid(replica.id) or 0 for _, replica in self._replicas()]
         with OtherReader(self._cluster.nameserver, TOPIC, where, mb_per_s) as reader:
@@ -128,7 +128,7 @@ class Length:
 
 
 def forget_pages(cluster: LocalCluster) -> None:
-    """Asks the system to drop what it holds in memory of the logs: what nobody has mapped."""
+    """Ask the kernel to evict the logs' unmapped pages from the page cache."""
     for _, replica in cluster.layout.replicas():
         for path in sorted(Path(cluster.directory, replica.id, "log").glob("[0-9]*")):
             descriptor = os.open(path, os.O_RDONLY)
@@ -139,7 +139,7 @@ def forget_pages(cluster: LocalCluster) -> None:
 
 
 def plots(lengths: list[Length]) -> Iterator[Plot]:
-    """Yields the plots of a log's lengths."""
+    """Yield the plots of the experiment."""
     x_label = "GB of log on each replica"
     to_messages = 1e6 / BODY_BYTES
     tails = {
@@ -209,7 +209,7 @@ def plots(lengths: list[Length]) -> Iterator[Plot]:
 
 
 def checks(lengths: list[Length]) -> list[Check]:
-    """Returns what cold readers may cost, at the greatest length."""
+    """Return the checks of the slowdown that cold reads cause at the final length."""
     tails = lengths[-1].tails
     bar = TAIL_LOSS_MAX_PERCENT
     place = f"at {lengths[-1].gb:.1f} GB, {PACED_MB_PER_S:.0f} MB/s read"

@@ -1,4 +1,4 @@
-"""A reader in a process of its own, so that it takes nothing from the producer but the cluster."""
+"""Background reader in its own process, so that it shares no GIL with the producer."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ from dledger.client.admin.client import AsyncAdmin
 from dledger.model import MessageQueue
 from dledger.remoting.client import RemotingClient
 
-NEWEST_COUNT = 20_000  # what of each queue a reader of the newest messages reads over and over
-OLDEST_SHARE = 0.5  # a reader of the oldest begins anew when it has read so much
+NEWEST_COUNT = 20_000  # messages per queue that a tail reader reads repeatedly
+OLDEST_SHARE = 0.5  # a head reader restarts after this fraction of the queue
 START_S = 60.0
 
 
 class OtherReader:
-    """Pulls messages at one end of a topic until told to stop."""
+    """A process that pulls messages from one end of a topic until it is stopped."""
 
     def __init__(self, nameserver: str, topic: str, where: str, mb_per_s: float | None) -> None:
-        """Says what to read.
+        """Configure the reader.
 
         Args:
-            nameserver: Of the cluster.
-            topic: It must hold messages.
-            where: `head`: the oldest; `tail`: the newest.
-            mb_per_s: At most so much; None: as fast as possible, a pull of each queue under way.
+            nameserver: Nameserver address.
+            topic: A topic that is not empty.
+            where: `head` for the oldest messages, `tail` for the newest.
+            mb_per_s: Rate limit. With None, one pull per queue is always in flight.
         """
-        # Not forked: the parent has threads and loops.
+        # Do not fork: the parent has threads and event loops.
         context = multiprocessing.get_context("spawn")
         self._pipe, theirs = context.Pipe()
         arguments = (theirs, nameserver, topic, where, mb_per_s)
         self._process = context.Process(target=_main, args=arguments, daemon=True)
 
     def __enter__(self) -> Self:
-        """Starts it; returns when it reads."""
+        """Start the process and wait until it is reading."""
         self._process.start()
         if not self._pipe.poll(START_S):
             self._process.kill()
-            raise TimeoutError("the other reader does not start")
+            raise TimeoutError(f"the background reader did not start within {START_S:g} s")
         self._pipe.recv()
         return self
 
@@ -52,12 +52,11 @@ class OtherReader:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Ends it."""
         self._process.kill()
         self._process.join()
 
     def stop(self) -> float:
-        """Stops it; returns the MB/s it has read since it began."""
+        """Stop reading and return the average MB/s."""
         self._pipe.send(None)
         return float(self._pipe.recv())
 
@@ -95,13 +94,13 @@ async def _read(
         address, offset = brokers[queue.broker_name].addresses[0], low
         while True:
             if mb_per_s is not None:
-                # What has been read is due at this rate; sleep until it is.
+                # Sleep until the average rate has dropped to the limit.
                 ahead = read / 1e6 / mb_per_s - (time.perf_counter() - begun)
                 if ahead > 0:
                     await asyncio.sleep(ahead)
             size, next_offset = await pull_raw(client, address, queue, offset)
             read += size
-            # At the end of the topic or of what is to be read: from the start.
+            # Wrap around at the end of the range or of the queue.
             offset = next_offset if offset < next_offset < high else low
 
     tasks = [asyncio.create_task(follow(queue, *bounds)) for queue, bounds in ranges.items()]

@@ -1,4 +1,4 @@
-"""What `growth.py` found, as a Markdown page. Pure."""
+"""Markdown report of the results of `growth.py`."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ POINTS_MAX = 8
 
 
 def content(experiments: Mapping[str, Mapping[str, Any]]) -> str:
-    """Returns the page; its pictures lie beside it.
+    """Return the report, which links to SVG files in the same folder.
 
     Args:
-        experiments: By name, as written to the JSON file.
+        experiments: Results by experiment name, as in the JSON file.
     """
     outcomes = {name: from_json(entry) for name, entry in experiments.items()}
     machines = {machine.describe(entry["machine"]): [] for entry in experiments.values()}
@@ -37,7 +37,7 @@ def content(experiments: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def exponents(outcomes: Mapping[str, Outcome]) -> list[str]:
-    """Returns the table of exponents, with the points."""
+    """Return the table of exponents and points."""
     rows = [
         "| what grows | figure | points (x: figure) | exponent | part of the limit program |",
         "|---|---|---|---|---|",
@@ -50,7 +50,7 @@ def exponents(outcomes: Mapping[str, Outcome]) -> list[str]:
 
 
 def check_table(outcomes: Mapping[str, Outcome]) -> list[str]:
-    """Returns the table of goals; nothing if there are none."""
+    """Return the table of goals, or no lines if there are no goals."""
     rows = [
         f"| {check.name} | {check.value:g} | {'at most' if check.at_most else 'at least'} "
         f"{check.goal:g} | {'yes' if check.reached else 'no'} |"
@@ -77,7 +77,7 @@ def _ratio(point: Point) -> float:
 
 
 def short(value: float, is_bytes: bool = False) -> str:
-    """Returns a number as short as it is readable; of bytes with their unit."""
+    """Format a number compactly, with a binary unit if `is_bytes`."""
     unit = ""
     if is_bytes:
         for unit in ("B", "KiB", "MiB", "GiB"):

@@ -1,4 +1,4 @@
-"""What experiments give: points, joined to series, drawn in plots; and goals that were checked."""
+"""Data model of the scaling experiments: setup, points, series, plots and goal checks."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ class Point:
     """A measured point.
 
     Attributes:
-        x, y: In the units of the plot.
-        limit: What the limit program reached at that moment, in the unit of y.
-        more: Whatever else is worth keeping.
+        x, y: Coordinates in the units of the plot.
+        limit: The limit program's result at the same time, in the unit of y.
+        more: Additional measurements.
     """
 
     x: float
@@ -27,7 +27,7 @@ class Point:
 
 @dataclass(frozen=True, kw_only=True)
 class Series:
-    """Points that belong together; `fit_from`: the exponent is of those from this x on."""
+    """A named series of points. Only points with x >= `fit_from` are fitted."""
 
     name: str
     points: Sequence[Point]
@@ -35,20 +35,20 @@ class Series:
 
     @property
     def law(self) -> PowerLaw | None:
-        """How y grows with x, None if it cannot be told."""
+        """The fitted power law, or None if there are too few points."""
         return fit([(point.x, point.y) for point in self.points if point.x >= self.fit_from])
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plot:
-    """A picture.
+    """A chart of one or more series.
 
     Attributes:
-        name: Of its file.
-        title, x_label, y_label: For people; labels with units.
-        bound: A line that y must stay below.
-        x_is_bytes: Is x a size?
-        over_time: Is x just time? Then there is nothing to fit, and its scale is linear.
+        name: File name without the extension.
+        title, x_label, y_label: Display text. Labels include units.
+        bound: Upper goal for y, drawn as a line.
+        x_is_bytes: Whether x is a size in bytes.
+        over_time: Whether x is elapsed time. If so, scales are linear, without a fit.
     """
 
     name: str
@@ -72,13 +72,13 @@ class Check:
 
     @property
     def reached(self) -> bool:
-        """Whether it holds."""
+        """Whether the goal is met."""
         return self.value <= self.goal if self.at_most else self.value >= self.goal
 
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What one experiment gave."""
+    """The result of one experiment."""
 
     plots: Sequence[Plot]
     checks: Sequence[Check] = ()
@@ -86,18 +86,18 @@ class Outcome:
 
 @dataclass(frozen=True, kw_only=True)
 class Setup:
-    """How experiments are run.
+    """Parameters shared by all experiments.
 
     Attributes:
-        quick: Tiny: does it run?
-        rounds: Times that each rate is measured; medians count.
-        messages: Sent for one measurement of a rate.
-        trials: Starts and fail-overs measured for one point.
-        phase_s: Seconds of one measurement that is bounded by time.
-        log_gb: How long the longest log becomes.
-        limit_megabytes: What the limit program writes for one figure.
-        directory: Where clusters live; what they leave is removed.
-        say: Reports progress.
+        quick: Use tiny sizes, as a smoke test.
+        rounds: Measurements of each rate, of which the median is reported.
+        messages: Messages sent per rate measurement.
+        trials: Restarts and failovers per point.
+        phase_s: Duration of a time-bounded measurement.
+        log_gb: Final log length.
+        limit_megabytes: Amount that the limit program writes per measurement.
+        directory: Parent of the clusters' temporary directories.
+        print_progress: Progress callback.
     """
 
     quick: bool
@@ -113,7 +113,7 @@ class Setup:
 
 @dataclass(frozen=True, kw_only=True)
 class Experiment:
-    """Something that grows; `minutes`: about how long it takes on two quiet processors."""
+    """A scaling experiment. `minutes` is its rough duration on two idle cores."""
 
     name: str
     about: str
@@ -122,7 +122,7 @@ class Experiment:
 
 
 def as_json(outcome: Outcome) -> dict[str, Any]:
-    """Returns an outcome for JSON, with its exponents."""
+    """Convert an outcome to JSON data, including the fitted exponents."""
     plots = []
     for plot in outcome.plots:
         content = asdict(plot)
@@ -135,7 +135,7 @@ def as_json(outcome: Outcome) -> dict[str, Any]:
 
 
 def from_json(content: Mapping[str, Any]) -> Outcome:
-    """Returns the outcome that `as_json` gave."""
+    """Rebuild an outcome from the result of `as_json`."""
     plots = [
         Plot(
             **{

@@ -1,4 +1,4 @@
-"""The experiment on retention: the oldest messages go while others are published at full speed."""
+"""Retention experiment: old segments are deleted while a producer runs at full speed."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ TOPIC = "growth"
 MIB = 1024 * 1024
 PAUSE_MAX_MS = 20.0
 SETTLE_S = 60.0
-# Of what retention keeps: how far the log has been turned over before its state must be level.
+# The state size must be steady after this many times the retention limit is written.
 TURNOVERS = 2.0
 WRITTEN_MIN = 3.0
 SLOW_MAX = 15.0
 
 
 class Sample(NamedTuple):
-    """What the disk held at a moment, on the replica that held most."""
+    """Disk usage at one time, as the maximum over all replicas."""
 
     at_s: float
     log_end: int
@@ -44,7 +44,7 @@ class Sample(NamedTuple):
 
 
 def retention(setup: Setup) -> Outcome:
-    """Publishes until the log has been turned over several times."""
+    """Publish until the log has been turned over several times."""
     kept, segment, seconds = (8 * MIB, MIB, 6.0) if setup.quick else (512 * MIB, 64 * MIB, 60.0)
     settings = {
         "store": {"retention_bytes": kept, "segment_bytes": segment, "snapshot_interval_s": 30.0},
@@ -63,7 +63,9 @@ def retention(setup: Setup) -> Outcome:
                 WRITTEN_MIN * kept
             ):
                 if at > SLOW_MAX * seconds:
-                    raise TimeoutError(f"so little was written in {at:.0f} s that nothing went")
+                    raise TimeoutError(
+                        f"too little was written in {at:.0f} s to exercise retention"
+                    )
                 rate = run_cases(["send"], load)[0].messages_per_s
                 rates.append(Point(x=max(at, 0.1), y=rate, limit=limit * 1e6 / load.size_bytes))
             ended = time.monotonic()
@@ -84,7 +86,7 @@ def retention(setup: Setup) -> Outcome:
 
 
 class Watcher:
-    """Notes twice a second what the disk holds, from a thread."""
+    """A thread that samples disk usage twice a second."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.samples: list[Sample] = []
@@ -94,18 +96,17 @@ class Watcher:
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def __enter__(self) -> Self:
-        """Begins."""
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Takes a last sample and ends."""
+        """Stop the thread and take a final sample."""
         self._stopping.set()
         self._thread.join()
         self.samples.append(self._sample())
 
     def has_written(self, log_end: float) -> bool:
-        """Returns whether the log has come so far."""
+        """Return whether the end of the log has reached `log_end`."""
         return bool(self.samples) and self.samples[-1].log_end >= log_end
 
     def _run(self) -> None:
@@ -127,18 +128,18 @@ class Watcher:
 
 
 def segments(home: Path) -> list[tuple[Path, int]]:
-    """Returns a replica's files of the log with their sizes; the newest has its full size."""
+    """Return a replica's segments and their sizes. The newest counts at full size."""
     found = []
     for path in sorted((home / "log").glob("[0-9]" * 20)):
         try:
             found.append((path, path.stat().st_size))
         except FileNotFoundError:
-            continue  # it has just gone
+            continue  # just deleted by retention
     return found
 
 
 def wait_trimmed(cluster: LocalCluster, bytes_max: int) -> None:
-    """Waits until every replica has dropped what retention lets go."""
+    """Wait until no replica's log is larger than `bytes_max`."""
     cluster.wait(
         lambda status: all(
             (replica.log_bytes or 0) <= bytes_max for replica in status.groups[0].replicas
@@ -148,11 +149,11 @@ def wait_trimmed(cluster: LocalCluster, bytes_max: int) -> None:
 
 
 async def is_told(nameserver: str) -> bool:
-    """Returns whether a reader of what is gone is told so, and can go on where the queue begins."""
+    """Return whether pulling deleted offsets fails and seeking to the start recovers."""
     async with AsyncPullConsumer("growth-late", nameserver=nameserver) as consumer:
         for queue in await consumer.queues(TOPIC):
             if not await consumer.offset_max(queue):
-                continue  # a short load does not come to every queue
+                continue  # a short run does not reach every queue
             consumer.seek(queue, 0)
             try:
                 await consumer.pull(queue, timeout_s=1.0)
@@ -166,7 +167,7 @@ async def is_told(nameserver: str) -> bool:
 
 @dataclasses.dataclass(frozen=True)
 class Pause:
-    """The longest pause of a broker's loop in a second; see `watched_broker`."""
+    """A broker's longest event loop stall within one second. See `watched_broker`."""
 
     second: int
     late_ms: float
@@ -175,17 +176,17 @@ class Pause:
 
 
 def pauses_of(cluster: LocalCluster, replica: str, begun: float, ended: float) -> list[Pause]:
-    """Returns what a broker has noted in between."""
+    """Return the stalls that a broker recorded between `begun` and `ended`."""
     lines = (cluster.directory / replica / FILE).read_text(encoding="ascii").splitlines()
     found = [Pause(**json.loads(line)) for line in lines]
     return [pause for pause in found if begun < pause.second < ended]
 
 
-# --- from measurements to an outcome -------------------------------------------------------------
+# --- plots and checks ---
 
 
 def publish_plot(rates: list[Point]) -> Plot:
-    """The publish rate over time."""
+    """Plot the publish rate over time."""
     return Plot(
         name="retention-publish",
         title="Publishing while the oldest segments go, 1 KiB",
@@ -197,7 +198,7 @@ def publish_plot(rates: list[Point]) -> Plot:
 
 
 def space_plot(samples: list[Sample], kept: int) -> Plot:
-    """What the disk holds, against what was written."""
+    """Plot disk usage against the amount written."""
     points = [
         (sample.log_end / 1e9, sample.log_bytes / 1e6, sample.state_bytes / 1e6)
         for sample in samples
@@ -224,7 +225,7 @@ def space_plot(samples: list[Sample], kept: int) -> Plot:
 
 
 def pause_plot(pauses: dict[str, list[Pause]], begun: float) -> Plot:
-    """The longest pause of each second."""
+    """Plot the longest stall of each second."""
     return Plot(
         name="retention-pauses",
         title="Longest pause of the event loop in each second",
@@ -252,7 +253,7 @@ def pause_plot(pauses: dict[str, list[Pause]], begun: float) -> Plot:
 def checks(
     pauses: dict[str, list[Pause]], samples: list[Sample], kept: int, told: bool
 ) -> list[Check]:
-    """Returns the goals of retention."""
+    """Return the goal checks of the experiment."""
     every = [pause for found in pauses.values() for pause in found]
     level = [sample for sample in samples if sample.log_end >= TURNOVERS * kept]
     found = [

@@ -1,4 +1,4 @@
-"""Experiments on the shape of a cluster and of its load: a fresh cluster for each point."""
+"""Experiments that vary queues, connections, replicas, broker groups and message size."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ KIB = 1024
 BODY_BYTES = KIB
 CONNECTIONS_WINDOW = 2000
 SIZE_WINDOW_BYTES = 16 * KIB * KIB
-QUEUE_LOADS = 4  # of as many messages as the setup says, for each number of queues
+QUEUE_LOADS = 4  # loads of `setup.messages` messages per queue count
 TOPIC = "growth"
 
 
 def sent_bytes(setup: Setup, loads: int, size: int = BODY_BYTES) -> float:
-    """Returns what a replica stores of so many loads."""
+    """Estimate the bytes that a replica stores for `loads` loads."""
     return 1e8 + loads * setup.rounds * setup.messages * (size + STORED_OVERHEAD_BYTES)
 
 
@@ -37,7 +37,7 @@ def sent_bytes(setup: Setup, loads: int, size: int = BODY_BYTES) -> float:
 
 
 def queues(setup: Setup) -> Outcome:
-    """Sends to ever more queues; then starts a follower and kills the leader."""
+    """Measure send rate, follower restart and failover as the queue count grows."""
     counts = [1, 100] if setup.quick else [1, 10, 100, 1000, 10_000]
     chosen, spread, starts, pauses = [], [], [], []
     for count in counts:
@@ -92,7 +92,7 @@ def queues(setup: Setup) -> Outcome:
 
 
 def one_a_request(address: str, shape: argparse.Namespace, connections: int = 1) -> float:
-    """Returns the messages/s of sends with one message each."""
+    """Return the message rate with one message per request."""
     return asyncio.run(single_send_throughput.send(address, TOPIC, shape, connections))[
         "messages_per_s"
     ]
@@ -102,7 +102,7 @@ def one_a_request(address: str, shape: argparse.Namespace, connections: int = 1)
 
 
 def connections(setup: Setup) -> Outcome:
-    """Shares the same window out to ever more connections, one message a request."""
+    """Measure unbatched sends with a fixed window spread over more connections."""
     counts = [1, 20] if setup.quick else [1, 10, 100, 1000, 2000]
     points = []
     for count in counts:
@@ -136,7 +136,7 @@ def connections(setup: Setup) -> Outcome:
 
 
 def replicas(setup: Setup) -> Outcome:
-    """Sends to groups of ever more replicas, all on this machine."""
+    """Measure the send rate as the replica count grows, all on this machine."""
     points = []
     for count in [1, 3] if setup.quick else [1, 3, 5]:
         with cluster_of(setup, disk_bytes=sent_bytes(setup, 1), replicas=count) as cluster:
@@ -150,7 +150,7 @@ def replicas(setup: Setup) -> Outcome:
 
 
 def groups(setup: Setup) -> Outcome:
-    """Sends to ever more broker groups of three replicas, all on this machine."""
+    """Measure the send rate as three-replica broker groups are added on this machine."""
     points = []
     for count in [1, 2] if setup.quick else [1, 2, 4]:
         with cluster_of(setup, disk_bytes=sent_bytes(setup, 1), groups=count) as cluster:
@@ -161,14 +161,14 @@ def groups(setup: Setup) -> Outcome:
 
 
 def send_point(setup: Setup, cluster: LocalCluster, x: float, replicas: int = 3) -> Point:
-    """Returns the rate of a producer, which batches, and the limit program's."""
+    """Measure the rates of a batching producer and of the limit program."""
     load = Load(nameserver=cluster.nameserver, topic=TOPIC, messages=setup.messages)
     rate, limit = in_turns(setup, load, lambda: messages_per_s("send", load), replicas)
     return Point(x=x, y=rate, limit=limit * 1e6 / load.size_bytes)
 
 
 def send_plot(name: str, title: str, x_label: str, points: list[Point]) -> Plot:
-    """Returns the plot of such rates."""
+    """Return a plot of send rates."""
     return Plot(
         name=name,
         title=f"{title}, 1 KiB",
@@ -179,7 +179,7 @@ def send_plot(name: str, title: str, x_label: str, points: list[Point]) -> Plot:
 
 
 def sizes(setup: Setup) -> Outcome:
-    """Sends messages of ever more bytes, with at most 1,000 and 16 MiB under way."""
+    """Measure growing message sizes, with at most 1,000 messages or 16 MiB in flight."""
     largest = 4 * KIB * KIB
     every = [16, 128, KIB, 8 * KIB, 64 * KIB, 512 * KIB, largest]
     total_bytes = 4e6 if setup.quick else 200e6

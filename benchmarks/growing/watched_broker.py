@@ -1,8 +1,8 @@
-"""A broker that notes how long its event loop stands still: `python -P -m ... --config FILE`.
+"""A broker that records its event loop stalls: `python -P -m ... --config FILE`.
 
-A timer is due every few milliseconds. What it is late by is noted: in all, without the time in
-which the loop's thread was ready and others had the processors, and what of it was processor time.
-The largest of each second become a line of JSON in `pauses.jsonl` in the data directory.
+A timer fires every few milliseconds and measures three values: its delay, its delay excluding time
+on the run queue, and the thread's CPU time. The maxima of each second are appended as a JSON line
+to `pauses.jsonl` in the data directory.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FILE = "pauses.jsonl"
 
 
 def queued_s() -> float:
-    """Returns how long this thread has been ready without a processor; 0 if nobody counts it."""
+    """Return this thread's total time on the run queue, or 0 if unavailable."""
     try:
         text = Path("/proc/thread-self/schedstat").read_text(encoding="ascii")
     except OSError:
@@ -30,7 +30,7 @@ def queued_s() -> float:
 
 
 class Watch:
-    """Looks at the loop it was made on, until that ends."""
+    """Stall monitor of the running event loop. It runs until the loop stops."""
 
     def __init__(self, path: Path) -> None:
         self._loop = asyncio.get_running_loop()
@@ -67,10 +67,10 @@ class Watch:
 
 
 class WatchedBroker(Broker):
-    """The broker as it is, and a watch beside it."""
+    """The standard broker with a stall monitor."""
 
     async def start(self) -> None:
-        """Starts both."""
+        """Start the broker and the monitor."""
         await super().start()
         self._watch = Watch(Path(self.config.data_directory) / FILE)
 

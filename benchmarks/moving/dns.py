@@ -1,6 +1,7 @@
-"""A DNS server of a few names, each with one IPv4 address. `dns.py ADDRESS NAMES.json`
+"""Minimal DNS server with one IPv4 address per name: `dns.py ADDRESS NAMES.json`.
 
-The file is read anew for each question, so names can move. Stopped (SIGSTOP), the server is silent.
+The file is reread for each query, so addresses can change. SIGSTOP simulates an unresponsive
+server.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from pathlib import Path
 PORT = 53
 _HEADER = struct.Struct(">HHHHHH")
 _A, _IN = 1, 1
-_ANSWER, _NO_NAME = 0x8580, 0x8583  # authoritative, and recursion as asked for
+_ANSWER, _NO_NAME = 0x8580, 0x8583  # flags: authoritative, recursion desired and available
 _NAME_AT_12 = b"\xc0\x0c"
 
 
 def answer(question: bytes, names: dict[str, str]) -> bytes:
-    """Returns the reply to a packet with one question."""
+    """Return the response to a query with one question."""
     number = _HEADER.unpack_from(question)[0]
     labels, at = [], _HEADER.size
     while length := question[at]:
@@ -30,7 +31,7 @@ def answer(question: bytes, names: dict[str, str]) -> bytes:
     address = names.get(".".join(labels).lower())
     if address is None:
         return _HEADER.pack(number, _NO_NAME, 1, 0, 0, 0) + asked
-    if kind != _A:  # it exists, but has nothing of this kind
+    if kind != _A:  # the name exists but has no record of this type
         return _HEADER.pack(number, _ANSWER, 1, 0, 0, 0) + asked
     record = _NAME_AT_12 + struct.pack(">HHIH", _A, _IN, 0, 4) + socket.inet_aton(address)
     return _HEADER.pack(number, _ANSWER, 1, 1, 0, 0) + asked + record

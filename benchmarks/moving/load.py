@@ -1,7 +1,7 @@
-"""A steady producer and a consumer beside it. `load.py NAMESERVER [TOPIC]`
+"""A steady producer and a consumer: `load.py NAMESERVER [TOPIC]`.
 
-Prints a line of JSON twice a second: how many sends are acknowledged and how many messages were
-consumed. When standard input ends it sends no more, and its last line says how it went.
+Prints the acknowledged and consumed counts as a JSON line twice a second. Stops sending when stdin
+is closed, and prints a summary as the last line.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from dledger.client.config import ProducerConfig
 from dledger.errors import DLedgerError
 
 TOPIC = "moving"
-PAUSE_S = 0.002  # between two sends: the servers share this machine's processors
+PAUSE_S = 0.002  # between sends, to leave CPU time for the servers
 OUTSTANDING_MAX = 500
 SEND_TIMEOUT_S = 60.0
 DRAIN_S = 30.0
 
 
 class Load:
-    """What was sent, and what came of it."""
+    """The producer, the consumer and their counters."""
 
     def __init__(self, nameserver: str, topic: str = TOPIC) -> None:
         self._nameserver = nameserver
@@ -41,7 +41,7 @@ class Load:
         self._longest = 0.0
 
     async def run(self) -> None:
-        """Sends until standard input ends, and consumes until everything has come."""
+        """Send until stdin is closed, then consume the remaining messages."""
         loop = asyncio.get_running_loop()
         threading.Thread(target=self._wait_end, args=(loop,), daemon=True).start()
         consuming = asyncio.create_task(self._consume())

@@ -1,4 +1,4 @@
-"""A cluster on hosts of its own: network namespaces that reach each other and nobody else."""
+"""A cluster whose hosts are network namespaces, isolated from the outside network."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from jepsen_tests.hosts.network import NamespaceNetwork
 
 ROOT = Path(__file__).resolve().parents[2]
 MOVING = Path(__file__).resolve().parent
-HOSTS = ("a", "b", "c", "d", "e", "f")  # the last three come into use when somebody moves
+HOSTS = ("a", "b", "c", "d", "e", "f")  # the last three are relocation targets
 NAMESERVERS = ("n", "m")
 DNS = ("first", "second")
 CLIENT = "client"
@@ -32,12 +32,12 @@ WAIT_S = 60.0
 
 
 class Site:
-    """Three replicas, a nameserver, two DNS servers and a client, each on a host.
+    """Three replicas, a nameserver, two DNS servers and a client, each on its own host.
 
     Args:
-        folder: Empty; for all that they store.
-        clean_up: Ends the processes and removes the hosts.
-        by_name: Replicas know each other by names instead of addresses.
+        folder: Empty directory for all data.
+        clean_up: Stops the processes and removes the hosts.
+        by_name: Whether replicas address each other by DNS name instead of IP address.
     """
 
     def __init__(self, folder: Path, clean_up: CleanUp, *, by_name: bool = False) -> None:
@@ -67,7 +67,7 @@ class Site:
         program: Path = ROOT,
         **settings: Any,
     ) -> subprocess.Popen[bytes]:
-        """Starts Python on a host, whose DNS servers are ours."""
+        """Start Python on a host, resolving names through the site's DNS servers."""
         line = shlex.join([sys.executable, "-P", *map(str, arguments)])
         resolver = shlex.quote(str(self._folder / "resolv.conf"))
         script = f"mount --bind {resolver} /etc/resolv.conf && exec {line}"
@@ -84,32 +84,32 @@ class Site:
         return process
 
     def start_nameserver(self, host: str) -> None:
-        """Starts a nameserver, to which the name points from now on."""
+        """Start a nameserver and point the nameserver's DNS name at it."""
         self._write_names(host)
         address = f"{self.network.address(host)}:{NAMESERVER_PORT}"
         self.start(f"nameserver-{host}", host, "-m", "nameserver", "--listen", address)
 
     def start_replica(self, name: str, program: Path = ROOT) -> None:
-        """Starts a replica where it lives now."""
+        """Start a replica on its current host."""
         home = self._folder / name
         home.mkdir(exist_ok=True)
         self.start(name, self.places[name], "-m", "broker", "--config", home / "broker.toml",
                    program=program)  # fmt: skip
 
     def stop(self, name: str, number: signal.Signals = signal.SIGTERM) -> None:
-        """Ends a process."""
+        """Signal a process and wait for it to exit."""
         process = self._processes[name]
         process.send_signal(number)
         process.wait(WAIT_S)
 
     def pause(self, name: str) -> None:
-        """Makes a process silent."""
+        """Suspend a process with SIGSTOP."""
         self._processes[name].send_signal(signal.SIGSTOP)
 
     # --- configuration ------------------------------------------------------------------------
 
     def configure(self, names: Sequence[str] = REPLICAS) -> None:
-        """Writes the files of replicas, with the addresses that all have now."""
+        """Write the replicas' configuration files with the current addresses."""
         entries = "".join(
             f'\n[[replicas]]\nid = "{name}"\naddress = "{self.host(name)}:{PORT}"\n'
             f'raft_address = "{self.host(name)}:{RAFT_PORT}"\n'
@@ -124,7 +124,7 @@ class Site:
             )
 
     def host(self, name: str) -> str:
-        """Returns the host of a replica as the others know it."""
+        """Return the DNS name or IP address by which peers reach a replica."""
         return f"{name}.test" if self._by_name else self.network.address(self.places[name])
 
     def _write_names(self, nameserver: str) -> None:
@@ -134,21 +134,21 @@ class Site:
         new.write_text(json.dumps(names))
         new.replace(self._names)
 
-    # --- what they say ------------------------------------------------------------------------
+    # --- status ---
 
     def table(self, name: str) -> Mapping[str, str]:
-        """Returns what a replica says of itself; nothing if it does not answer."""
+        """Return a replica's runtime info, which is empty if it does not respond."""
         address = f"{self.network.address(self.places[name])}:{PORT}"
         return self.network.call(lambda: probe.broker_runtime(address, timeout_s=0.5)) or {}
 
     def registered(self, host: str) -> set[str]:
-        """Returns the addresses of replicas that the nameserver of a host knows."""
+        """Return the replica addresses registered with the nameserver on `host`."""
         address = f"{self.network.address(host)}:{NAMESERVER_PORT}"
         known = self.network.call(lambda: probe.cluster_addresses(address, timeout_s=0.5)) or {}
         return {place for places in known.values() for place in places.values()}
 
     def leader(self) -> str:
-        """Waits for a leader; returns its name."""
+        """Wait for a leader and return its name."""
         found: list[str] = []
 
         def serves() -> bool:
@@ -159,7 +159,7 @@ class Site:
         return found[0]
 
     def wait_ready(self, name: str) -> None:
-        """Waits until a replica has what the leader has."""
+        """Wait until a replica has caught up with the leader."""
 
         def ready() -> bool:
             mine, leading = self.table(name), self.table(self.leader())
@@ -168,11 +168,13 @@ class Site:
         self.wait(ready, f"{name} has caught up")
 
     def wait(self, condition: Callable[[], bool], what: str) -> None:
-        """Waits for a condition, but not for ever."""
+        """Wait up to `WAIT_S` seconds for a condition."""
         deadline = time.monotonic() + WAIT_S
         while not condition():
             if time.monotonic() > deadline:
-                raise TimeoutError(f"not within {WAIT_S:.0f} s: {what}; see {self._folder}")
+                raise TimeoutError(
+                    f"timed out after {WAIT_S:.0f} s waiting until {what}; see {self._folder}"
+                )
             time.sleep(0.1)
 
 
@@ -190,12 +192,12 @@ class Clients:
         self._reader.start()
 
     def wait_more(self, count: int = 500) -> None:
-        """Waits until so many more sends are acknowledged."""
+        """Wait until `count` more sends are acknowledged."""
         wanted = self.newest["acknowledged"] + count
         self._site.wait(lambda: self.newest["acknowledged"] >= wanted, "sends are acknowledged")
 
     def finish(self) -> dict[str, Any]:
-        """Lets them end; returns how it went."""
+        """Stop the clients and return their summary."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait(2 * WAIT_S)

@@ -1,4 +1,4 @@
-"""Apache RocketMQ with DLedger: three brokers of one Raft group, through dledger's client."""
+"""Apache RocketMQ with DLedger: a Raft group of three brokers, with dledger's client."""
 
 from __future__ import annotations
 
@@ -29,18 +29,17 @@ enableBatchPush=true
 waitTimeMillsInSendQueue=10000
 osPageCacheBusyTimeOutMills=10000
 """
-# A broker takes four ports: two below its own (for a second listener), its own, one above, and
-# DLedger's.
+# A broker uses four ports: its own, minus 2 (second listener), plus 1, and DLedger's.
 STRIDE = 5
 
 
 class ApacheRocketMQ(jvm.Nodes, RemotingPeer):
-    """Acknowledges when a majority has a message in memory; files are synced in the background."""
+    """Apache RocketMQ, which acknowledges from a majority's memory and syncs later."""
 
     title = "Apache RocketMQ, DLedger"
     consensus = "Raft"
     synced = "none (in the background)"
-    warm_up = 8.0  # of three JVMs
+    warm_up = 8.0  # for three JVMs
     numbers = range(3)
 
     def missing(self) -> str | None:
@@ -83,22 +82,22 @@ class ApacheRocketMQ(jvm.Nodes, RemotingPeer):
             number=number,
         )
         (directory / "broker.conf").write_text(text)
-        # As much memory as a broker needs; its own script would take 8 GB.
+        # 1 GB is enough. Apache's start script would take 8 GB.
         command = java("1g", "-XX:MaxDirectMemorySize=1g", f"-Duser.home={directory}")
         command += ["org.apache.rocketmq.broker.BrokerStartup", "-c", f"{directory}/broker.conf"]
         self._servers.start(f"n{number}", command, {"ROCKETMQ_HOME": str(directory)})
 
     async def _addresses(self) -> dict[int, str]:
-        """Returns the brokers that have registered; 0 is the leader."""
+        """Return the registered broker addresses by id. The leader has id 0."""
         async with AsyncAdmin(nameserver=self.nameserver) as admin:
             brokers = (await admin.cluster()).brokers
             return dict(brokers[NAME].addresses) if NAME in brokers else {}
 
     def _wait_whole(self) -> None:
-        """Waits until three brokers have registered and the one that leads listens.
+        """Wait until all three brokers are registered and listening, and one is leader.
 
         Raises:
-            StartError: Not in time.
+            StartError: A server exited or the wait timed out.
         """
         deadline = time.monotonic() + READY_S
         while True:
@@ -113,7 +112,9 @@ class ApacheRocketMQ(jvm.Nodes, RemotingPeer):
             if 0 in addresses and known == places and all(map(listens, places)):
                 return
             if time.monotonic() > deadline:
-                raise StartError(f"after {READY_S:g} s only these have registered: {addresses}")
+                raise StartError(
+                    f"cluster not ready after {READY_S:g} s; registered brokers: {addresses}"
+                )
             time.sleep(0.1)
 
     async def leader(self, topic: str) -> str:

@@ -1,4 +1,4 @@
-"""What is measured of each peer, one case after the other."""
+"""The benchmark cases that run against each peer."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ WINDOW = 1000
 SINGLE_MIN = 2000
 FLOW_PER_S = 1000
 SENDERS = 5
-CASE_S = 60.0  # longest that a case may take beyond its own time
+CASE_S = 60.0  # timeout of a case, on top of its planned duration
 KILL_S = 90.0
 STARTS_MAX = 2
 
 
 @dataclasses.dataclass(frozen=True)
 class Sizes:
-    """How much is measured in each round; times in seconds."""
+    """Amounts and durations (in seconds) of each round."""
 
     rounds: int = 5
     idle_s: float = 2.0
@@ -70,7 +70,7 @@ QUICK = Sizes(
 
 
 def run(case: Coroutine[Any, Any, T], timeout_s: float = CASE_S) -> T:
-    """Runs a case in a loop of its own, of the kind that all peers get."""
+    """Run a case in a new uvloop event loop, the same for all peers."""
     import uvloop
 
     gc.collect()
@@ -78,14 +78,14 @@ def run(case: Coroutine[Any, Any, T], timeout_s: float = CASE_S) -> T:
 
 
 class Round:
-    """The cases of one peer, one after the other, against a cluster of its own."""
+    """One sequential run of all cases against a new cluster of one peer."""
 
     def __init__(self, name: str, peer: Peer, sizes: Sizes, results: Results) -> None:
         self._name, self._peer, self._sizes, self._results = name, peer, sizes, results
         self._published = 0
 
     def run(self) -> None:
-        """Starts the peer, measures all cases and stops it. A case that fails is noted."""
+        """Start the peer, run all cases and stop it. Record the cases that fail."""
         with tempfile.TemporaryDirectory(
             prefix="dledger-peers-", ignore_cleanup_errors=True
         ) as directory:
@@ -117,7 +117,7 @@ class Round:
                 self._case("stop", self._peer.stop)
 
     def _start(self, directory: Path) -> Path:
-        """Starts the peer, a second time if somebody has just taken a port; returns its place."""
+        """Start the peer and return its directory. Retry once, in case a port was taken."""
         for attempt in range(STARTS_MAX):
             place = directory / f"start-{attempt}"
             place.mkdir()
@@ -166,7 +166,7 @@ class Round:
         self._add(name, "MB", max(memory_mb(pid, peak=peak) for pid in pids))
 
     def _warm_up(self) -> None:
-        """With few large requests, then with many small ones: a JVM gets quick by their number."""
+        """Send few large requests, then many small ones: JIT depends on call counts."""
         seconds = self._sizes.warm_up_s * self._peer.warm_up
         run(self._peer.create("latency"))
         self._send("warm-up", 128, seconds)
@@ -197,7 +197,7 @@ class Round:
         self._with_processor_time(name, publish)
 
     def _with_processor_time(self, name: str, case: Callable[[], int]) -> None:
-        """Runs a case that says how many messages it had; notes what each of them took."""
+        """Run a case that returns its message count, and record CPU time per message."""
         servers, client = self._processor_s(), time.process_time()
         each = 1e6 / max(1, case())
         servers, client = self._processor_s() - servers, time.process_time() - client
@@ -205,7 +205,7 @@ class Round:
         self._add(name, "client's processor time, µs a message", client * each)
 
     async def _send_in_turn(self, seconds: float) -> list[float]:
-        """Sends one message after the other; returns how long each took, more than ten."""
+        """Send more than ten messages sequentially and return their latencies."""
         found: list[float] = []
         async with self._peer.publisher("latency") as send:
             end = time.perf_counter() + seconds
@@ -216,7 +216,7 @@ class Round:
 
     def _latency(self, name: str) -> int:
         found = run(self._send_in_turn(self._sizes.latency_s))
-        self._add_latencies(name, found[10:])  # the first ones find out where to
+        self._add_latencies(name, found[10:])  # the first sends include route discovery
         return len(found)
 
     def _add_latencies(self, name: str, found: list[float]) -> None:
@@ -225,7 +225,7 @@ class Round:
         self._add(name, "p99_ms", percentile(found, 0.99) * 1000)
 
     def _flow(self) -> None:
-        """From before the send to the handler of a consumer that was there before."""
+        """Measure latency from the send call to the handler of a running consumer."""
         peer, found = self._peer, list[float]()
         count = round(FLOW_PER_S * self._sizes.flow_s)
         load = Load(nameserver="", messages=count, rate_per_s=FLOW_PER_S)
@@ -244,7 +244,7 @@ class Round:
                     await send((b"%.9f" % now).ljust(1024, b"x"))
 
                 await send_one(time.perf_counter())
-                await arrived(1)  # the consumer is there
+                await arrived(1)  # the consumer is ready
                 async with asyncio.TaskGroup() as sending:
                     async for _ in ticks(load, time.perf_counter()):
                         sending.create_task(send_one(time.perf_counter()))
@@ -252,25 +252,25 @@ class Round:
 
         run(peer.create("flow"))
         run(flow(), CASE_S + self._sizes.flow_s)
-        # The first quarter warms up what reads.
+        # The first quarter warms up the read path.
         self._add_latencies(goals.END_TO_END, found[len(found) // 4 :])
 
     def _one_a_request(self, peer: RemotingPeer) -> None:
-        # As many as a slow peer manages in about the time of the other loads.
+        # Limit the count so that a slow peer takes about as long as in other cases.
         count = max(SINGLE_MIN, min(self._sizes.single_messages, self._published))
         case = peer.one_a_request("single", 1024, count)
-        rate = asyncio.run(asyncio.wait_for(case, CASE_S))  # it is not made for uvloop
+        rate = asyncio.run(asyncio.wait_for(case, CASE_S))  # this sender does not support uvloop
         self._add(*goals.UNBATCHED, rate)
 
     def _consume(self, each: int) -> None:
-        # A queue forgets what was acknowledged: each way gets its own part of the backlog.
+        # A queue deletes acked messages, so each ack mode gets part of the backlog.
         count = self._published * 2 // 5
         if count == 0:
             raise RuntimeError("there is no backlog")
         seconds = self._sizes.load_s * 2
         done = run(self._peer.consume("publish-1024", count, seconds, each), CASE_S + seconds)
         if done.messages < count and done.seconds < seconds:
-            raise RuntimeError(f"only {done.messages} of {count} messages came")
+            raise RuntimeError(f"received only {done.messages} of {count} messages")
         how = "each acknowledged" if each == 1 else f"acknowledged per {each}"
         self._add(f"consume a backlog, 1 KiB, {how}", "messages_per_s", done.rate)
 
@@ -285,7 +285,7 @@ class Round:
 
     def _kill(self, number: int) -> None:
         peer, topic, body = self._peer, f"kill-{number}", b"x" * 1024
-        if number:  # nobody needs the node that was killed last
+        if number:  # restart lazily: the node killed last is not needed again
             peer.revive()
 
         async def kill() -> float:
@@ -301,5 +301,5 @@ class Round:
 
 
 def say(text: str) -> None:
-    """Prints a line of progress; the table alone goes to standard output."""
+    """Print progress to stderr. Only the tables go to stdout."""
     print(text, file=sys.stderr, flush=True)

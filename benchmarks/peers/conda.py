@@ -1,4 +1,4 @@
-"""Servers from conda-forge, newer than a distribution's; micromamba installs them."""
+"""Installation of servers from conda-forge, which is newer than the distribution."""
 
 from __future__ import annotations
 
@@ -10,19 +10,21 @@ PLACE = Path(__file__).resolve().parents[2] / "build" / "conda"
 
 
 class MissingError(Exception):
-    """A server is not installed, and cannot be."""
+    """A server is not installed and cannot be installed."""
 
 
 def installed(package: str, version: str = "") -> Path:
-    """Returns where a package is, whose program has its name; installs it the first time.
+    """Return the prefix of a package, installing it with micromamba on first use.
+
+    The package must provide a program of the same name.
 
     Raises:
-        MissingError: It cannot be had.
+        MissingError: The package cannot be installed.
     """
     place = PLACE / f"{package}-{version}".rstrip("-")
     if not (place / "bin" / package).exists():
         if shutil.which("micromamba") is None:
-            raise MissingError(f"{package} is needed, or micromamba to install it")
+            raise MissingError(f"cannot install {package}: micromamba not found")
         create = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(place)]
         create += ["--override-channels", "--channel", "conda-forge", f"{package}={version or '*'}"]
         if subprocess.run(create, check=False).returncode != 0:

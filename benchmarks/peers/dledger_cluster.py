@@ -1,4 +1,4 @@
-"""dledger itself: the cluster that `dledger up` starts."""
+"""dledger as a peer: the cluster that `dledger up` starts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CAUGHT_UP_S = 30.0
 
 
 class Dledger(RemotingPeer):
-    """Three replicas and a nameserver, with the settings that they have by default."""
+    """Three replicas and a nameserver with default settings."""
 
     title = "dledger"
     consensus = "Raft"

@@ -1,4 +1,4 @@
-"""The project's goals for speed, each a ratio of two medians of one run, and their table. Pure."""
+"""Performance goals, mostly ratios of two medians from one run, and their table."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any, NamedTuple
 from benchmarks.peers.report import UNITS, number
 from interop.table import markdown_row
 
-MARKER = "goals"  # in the page
+MARKER = "goals"  # marks the table in the Markdown page
 US, LIMIT, RELEASE = "dledger", "limit", "release"
 RELEASE_COMMIT = "aba68bc"
-# Those that acknowledge what a majority has synced, as dledger does.
+# Peers that, like dledger, acknowledge only after a majority has synced.
 DURABLE = ("rabbitmq", "kafka-synced", "nats-synced")
 EVERY_PEER = (*DURABLE, "kafka", "nats", "redis", "apache")
 
 ONE_BY_ONE = "publish, one after the other, 1 KiB"
 AFTER_LOAD = f"{ONE_BY_ONE}, right after a load"
 END_TO_END = "end to end at 1,000/s, 1 KiB"
-# The name and the figure of a row.
+# (case name, metric)
 Row = tuple[str, str]
 SMALL: Row = ("publish, window 1,000, 128 B", "messages_per_s")
 LARGE: Row = ("publish, window 1,000, 1 KiB", "messages_per_s")
@@ -31,13 +31,13 @@ HALF_RATE: Row = ("publish at half of the maximum rate, 1 KiB", "p99_ms")
 
 
 class Goal(NamedTuple):
-    """A bound for one of dledger's figures: the least for rates, the most for all others.
+    """A bound on a dledger metric: a minimum for rates, otherwise a maximum.
 
     Attributes:
-        row: The figure.
-        bound: A factor of what it is compared with; without `peers`, in the figure's own unit.
-        peers: Compared with the best of these.
-        their_row: Their figure, if it is another one.
+        row: The case and metric.
+        bound: A multiple of the reference value, or an absolute value without `peers`.
+        peers: The best result among these peers is the reference value.
+        their_row: The peers' case and metric, if different from `row`.
     """
 
     row: Row
@@ -66,7 +66,7 @@ GOALS = (
 
 
 def markdown(lines: Iterable[Mapping[str, Any]], goals: Iterable[Goal] = GOALS) -> str:
-    """Returns a row for each goal; one whose figures the run lacks says so."""
+    """Return a table with one row per goal. Goals without data are "not measured"."""
     found = {(line["peer"], line["name"], line["figure"]): line for line in lines}
     head = ["case", "dledger", "compared with", "ratio", "goal"]
     rows = [head, ["---"] * len(head), *(_cells(goal, found) for goal in goals)]

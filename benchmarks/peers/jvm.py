@@ -1,4 +1,4 @@
-"""Servers in Java: the jars that `setup.sh` gets, a folder for each server; three nodes of them."""
+"""Support for Java servers, whose jars `setup.sh` downloads into one folder each."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ def _jars(name: str) -> Path | None:
 
 
 def missing(name: str) -> str | None:
-    """Returns what a server lacks to run here, if anything."""
+    """Return the reason why a server cannot run here, or None."""
     if shutil.which("java") is None:
         return "no java installed"
     return None if _jars(name) else f"no {name} in build/peers (no mvn?)"
 
 
 def version(name: str) -> str:
-    """Returns the version of a server."""
+    """Return the version of a server."""
     jars = _jars(name)
     return "" if jars is None else jars.name.rpartition("-")[2]
 
 
 def command(name: str, heap: str, *more: str) -> list[str]:
-    """Returns how a JVM with a server's classes begins."""
+    """Return the start of a `java` command line with the server's class path."""
     return ["java", f"-Xms{heap}", f"-Xmx{heap}", *more, "-cp", f"{_jars(name)}/*"]
 
 
 class Nodes:
-    """The part of a peer that has three nodes in Java: `n` and their numbers."""
+    """Mixin for a peer with three Java nodes, named `n` plus the node number."""
 
     numbers: Sequence[int]
     _servers: Servers
     _killed: str | None = None
 
     def _start(self, number: int) -> None:
-        """Starts a node."""
+        """Start a node."""
         raise NotImplementedError
 
     def _wait_whole(self) -> None:
-        """Waits until all nodes take part."""
+        """Wait until all nodes have joined the cluster."""
         raise NotImplementedError
 
     def stop(self) -> None:

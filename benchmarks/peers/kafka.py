@@ -1,4 +1,4 @@
-"""Apache Kafka: three KRaft nodes, a topic of one partition, through confluent-kafka."""
+"""Apache Kafka: three KRaft nodes and single-partition topics, with confluent-kafka."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ READ = 500
 
 
 class Kafka(jvm.Nodes, Peer):
-    """A message is acknowledged when all replicas that keep up have it, at least two."""
+    """Kafka, which acknowledges once all in-sync replicas (at least two) have a message."""
 
     title = "Kafka, default"
     consensus = "all in-sync replicas, which Raft chooses"
     synced = "none (left to the system)"
     client = "confluent-kafka"
-    warm_up = 8.0  # of three JVMs
+    warm_up = 8.0  # for three JVMs
     config = CONFIG
     numbers = NUMBERS
 
@@ -66,7 +66,7 @@ class Kafka(jvm.Nodes, Peer):
         return self._base + number - 1
 
     def _format(self, number: int) -> None:
-        """Writes a node's configuration, and an empty disk as Kafka wants it."""
+        """Write a node's configuration and format its storage."""
         voters = (f"{other}@127.0.0.1:{self._port(other) + 3}" for other in NUMBERS)
         path = self._servers.directory / f"n{number}.properties"
         text = self.config.format(
@@ -86,7 +86,7 @@ class Kafka(jvm.Nodes, Peer):
         self._servers.start(f"n{number}", command)
 
     def _wait_whole(self) -> None:
-        """Waits until all nodes listen and every partition has three replicas that keep up."""
+        """Wait until all nodes listen and every partition has three in-sync replicas."""
         for number in NUMBERS:
             self._servers.wait_port(f"n{number}", self._port(number))
 
@@ -113,9 +113,9 @@ class Kafka(jvm.Nodes, Peer):
         await asyncio.wrap_future(admin.create_topics([wanted])[topic])
 
     def _producer(self) -> Producer:
-        # Idempotent, it has 5 requests under way at most, as its Java client by default: a broker
-        # takes one after the other from a connection, so that many small ones would pile up. A
-        # message does not wait for others, which by default takes 5 ms.
+        # Idempotence limits the requests in flight to 5, the Java client's default. A broker
+        # handles a connection's requests sequentially, so many small ones would pile up. linger.ms
+        # is 0 instead of the default 5.
         options = {"acks": "all", "enable.idempotence": True, "linger.ms": 0}
         return Producer(self._client(**options))
 
@@ -139,7 +139,7 @@ class Kafka(jvm.Nodes, Peer):
             yield send
 
     async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Done:
-        """As its client is made to be used: the loop that sends also takes acknowledgements."""
+        """Publish in the client's usual way: one loop sends and polls for acks."""
         producer = self._producer()
         sent = acknowledged = 0
 
@@ -181,9 +181,10 @@ class Kafka(jvm.Nodes, Peer):
                 yield
 
     async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
-        """One by one, committed every few seconds; or as others read 500, then committed."""
+        """Consume singly with auto-commit, or in batches of 500 with a commit each."""
         with self._consumer(topic, f"each-{each}", commits=each == 1) as consumer:
-            read = len(consumer.consume(1, READY_S))  # it has found out where to read
+            # keep the initial metadata lookup out of the timing
+            read = len(consumer.consume(1, READY_S))
             started = time.perf_counter()
             while read < count and time.perf_counter() < started + seconds:
                 messages = consumer.consume(1 if each == 1 else READ, POLL_S)
@@ -200,7 +201,7 @@ class Kafka(jvm.Nodes, Peer):
 
 
 class KafkaSynced(Kafka):
-    """Every replica syncs what it appends before it says so."""
+    """Kafka with an fsync on every replica before it acknowledges an append."""
 
     title = "Kafka, synced"
     synced = "all in-sync replicas'"
@@ -209,7 +210,7 @@ class KafkaSynced(Kafka):
 
 @contextlib.asynccontextmanager
 async def _repeating(work: Callable[[], object]) -> AsyncIterator[None]:
-    """Does something again and again in a thread, until the block ends."""
+    """Call `work` repeatedly in a thread until the block exits."""
     over = False
 
     def repeat() -> None:

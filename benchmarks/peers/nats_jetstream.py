@@ -1,4 +1,4 @@
-"""NATS JetStream: a stream of three replicas, through nats-py."""
+"""NATS JetStream: a stream with three replicas, with nats-py."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ listen: "127.0.0.1:{port}"
 jetstream {{ store_dir: "{directory}/n{number}" {sync} }}
 cluster {{ name: peers, listen: "127.0.0.1:{cluster_port}", routes: [{routes}] }}
 """
-ATTEMPT_S = 0.25  # nobody answers while there is no leader: ask again soon
+ATTEMPT_S = 0.25  # requests get no response without a leader, so retry soon
 READY_S = 60.0
 FETCH = 500
 
 
 class _JetStream(Peer):
-    """Three servers; a publish returns with the stream's acknowledgement."""
+    """Three NATS servers. A publish returns when the stream has acknowledged it."""
 
     consensus = "Raft"
     client = "nats-py"
@@ -72,7 +72,7 @@ class _JetStream(Peer):
         self._servers.start(f"n{number}", [str(self.binary()), "-c", str(path)])
 
     async def _first_stream(self) -> None:
-        """A cluster that has just started refuses streams until it has elected its leader."""
+        """Create a stream, retrying until the new cluster has elected a leader."""
         await until_confirmed(lambda body: self.create(body.decode()), b"first")
 
     def stop(self) -> None:
@@ -83,7 +83,7 @@ class _JetStream(Peer):
 
     async def _connect(self, *numbers: int) -> nats.NATS:
         async def quiet(_: Exception) -> None:
-            """The harness sees what fails by itself."""
+            """Ignore the error. The harness detects failures itself."""
 
         return await nats.connect(
             [f"nats://127.0.0.1:{self._base + number}" for number in numbers or range(3)],
@@ -129,7 +129,7 @@ class _JetStream(Peer):
     @contextlib.asynccontextmanager
     async def subscriber(self, topic: str, handle: Handle) -> AsyncIterator[None]:
         async def take(message: Msg) -> None:
-            handle(message.data)  # when it returns, the client acknowledges
+            handle(message.data)  # the client acknowledges when the callback returns
 
         connection = await self._connect(await self._leader(topic))
         async with closing(connection):
@@ -171,7 +171,7 @@ class _JetStream(Peer):
             asyncio.run(asyncio.wait_for(self._wait_whole(), READY_S))
 
     async def _wait_whole(self) -> None:
-        """Waits until every stream has a leader and followers that are up to date."""
+        """Wait until every stream has a leader and up-to-date followers."""
         connection = await self._connect()
         async with closing(connection):
             manager = connection.jsm()
@@ -189,7 +189,7 @@ class _JetStream(Peer):
 
 
 class NatsDebian(_JetStream):
-    """The server of the distribution, which cannot sync before it acknowledges."""
+    """Debian's NATS server, which cannot sync before it acknowledges."""
 
     title = "NATS JetStream R3 of Debian, default"
     synced = "none (every 2 minutes)"
@@ -199,7 +199,7 @@ class NatsDebian(_JetStream):
 
 
 class NatsSynced(_JetStream):
-    """A newer server, told to sync every write."""
+    """A newer NATS server, configured to sync every write."""
 
     title = "NATS JetStream R3, sync always"
     synced = "a majority's"

@@ -1,4 +1,4 @@
-"""What every peer does for the harness, and what most of them do in the same way."""
+"""The interface that every compared broker implements, and shared helpers."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ ROOT = Path(__file__).resolve().parents[2]
 PLACE = ROOT / "build" / "peers"
 
 Send = Callable[[bytes], Awaitable[object]]
-Handle = Callable[[bytes], None]  # what a consumer does with a message's body
+Handle = Callable[[bytes], None]  # handler of a message body
 
 
 class Done(NamedTuple):
-    """How much went through in how long."""
+    """A message count and the time it took."""
 
     messages: int
     seconds: float
@@ -31,17 +31,17 @@ class Done(NamedTuple):
 
 
 class Peer(abc.ABC):
-    """A cluster of three nodes on loopback, and how a Python program uses it.
+    """A three-node cluster on loopback and its Python client.
 
-    `start` to `revive` are called outside of an event loop; every coroutine gets a loop of its own,
-    so that a connection lives as long as one case.
+    The synchronous methods are called outside an event loop. Each case gets a new event loop, so a
+    connection lasts for one case.
 
     Attributes:
-        title: For the table.
-        consensus: By what the nodes agree.
-        synced: What is on disks (fsync) before a message is acknowledged.
-        client: What publishes and consumes.
-        warm_up: How many times as long as others it needs until it is as fast as it gets.
+        title: Column heading in the table.
+        consensus: The replication protocol.
+        synced: The disks that are synced before a message is acknowledged.
+        client: The client library.
+        warm_up: Multiplier of the warm-up time needed to reach full speed.
     """
 
     title: str
@@ -52,61 +52,61 @@ class Peer(abc.ABC):
 
     @abc.abstractmethod
     def missing(self) -> str | None:
-        """Returns why this peer cannot run here, if it cannot."""
+        """Return the reason why this peer cannot run here, or None."""
 
     @abc.abstractmethod
     def version(self) -> str:
-        """Returns the version of the server."""
+        """Return the server version."""
 
     @abc.abstractmethod
     def start(self, directory: Path) -> None:
-        """Starts all nodes in an empty directory; returns when they take messages."""
+        """Start all nodes in an empty directory and wait until they accept messages."""
 
     @abc.abstractmethod
     def stop(self) -> None:
-        """Ends all processes."""
+        """Stop all processes."""
 
     @abc.abstractmethod
     def nodes(self) -> dict[str, int]:
-        """Returns the processes that hold messages, by name."""
+        """Return the pids of the processes that store messages, by node name."""
 
     @abc.abstractmethod
     async def create(self, topic: str) -> None:
-        """Makes a queue, stream or topic of three replicas."""
+        """Create a queue, stream or topic with three replicas."""
 
     @abc.abstractmethod
     def publisher(self, topic: str, *, killing: bool = False) -> AbstractAsyncContextManager[Send]:
-        """Connects; what it gives sends one message and returns when it is acknowledged.
+        """Connect and provide a function that sends one message and awaits its ack.
 
         Args:
-            topic: Where to.
-            killing: The leader will be killed: connect where this peer gets over that best.
+            topic: The destination.
+            killing: The leader will be killed, so connect for the fastest recovery.
         """
 
     @abc.abstractmethod
     def subscriber(self, topic: str, handle: Handle) -> AbstractAsyncContextManager[None]:
-        """Connects a consumer that gets messages as they come, and acknowledges each.
+        """Connect a consumer that receives messages on arrival and acknowledges each.
 
-        It may call `handle` in another thread.
+        `handle` may be called in another thread.
         """
 
     @abc.abstractmethod
     async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
-        """Reads a backlog from its beginning, acknowledging every `each` messages.
+        """Read a backlog from the start, acknowledging every `each` messages.
 
-        Ends after so many messages or seconds, whichever comes first.
+        Stop after `count` messages or `seconds`, whichever comes first.
         """
 
     @abc.abstractmethod
     async def leader(self, topic: str) -> str:
-        """Returns the node that leads this topic."""
+        """Return the node that leads the topic."""
 
     @abc.abstractmethod
     def kill(self, node: str) -> None:
-        """kill -9 of a node; returns when it is gone."""
+        """Kill a node with SIGKILL and wait for it to exit."""
 
     async def kill_leader(self, topic: str) -> float:
-        """Kills the node that leads this topic; returns when, on the clock of `perf_counter`."""
+        """Kill the topic's leader and return the `perf_counter` time of the kill."""
         node = await self.leader(topic)
         killed_at = time.perf_counter()
         self.kill(node)
@@ -114,10 +114,10 @@ class Peer(abc.ABC):
 
     @abc.abstractmethod
     def revive(self) -> None:
-        """Starts the killed node again; returns when all nodes take part."""
+        """Restart the killed node and wait until all nodes have joined the cluster."""
 
     async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Done:
-        """As many tasks as the window is wide, each awaiting one message after the other."""
+        """Publish from `window` tasks, each with one message in flight."""
         async with self.publisher(topic) as send:
             await send(body)
             sent = 0
@@ -137,18 +137,18 @@ class Peer(abc.ABC):
 
 
 async def until_confirmed(send: Send, body: bytes) -> None:
-    """Sends a message again until it is acknowledged, as somebody would who must not lose it."""
+    """Retry a send until it is acknowledged."""
     while True:
         try:
             await send(body)
-        except Exception:  # whatever a client makes of a killed server
+        except Exception:  # each client raises its own errors for a killed server
             await asyncio.sleep(0.01)
         else:
             return
 
 
 class Until:
-    """Counts what a callback gets; waits for the last or for the time to be over."""
+    """A message counter that can be awaited until a target count or a timeout."""
 
     def __init__(self, count: int) -> None:
         self.messages = 0
@@ -157,14 +157,14 @@ class Until:
         self._full = asyncio.Event()
 
     def add(self) -> None:
-        """Counts one message."""
+        """Count one message."""
         self.messages += 1
         if self.messages >= self._count and not self._full.is_set():
             self._last = time.perf_counter()
             self._full.set()
 
     async def done(self, seconds: float) -> Done:
-        """Waits, from now on; returns what has come until then."""
+        """Wait up to `seconds` for the target count. Return the count and the wait."""
         started = time.perf_counter()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -176,7 +176,7 @@ class Until:
 
 @contextlib.asynccontextmanager
 async def closing(connection: object) -> AsyncIterator[None]:
-    """Closes a connection at the end, whatever has become of it by then."""
+    """Close a connection on exit, ignoring errors."""
     try:
         yield
     finally:

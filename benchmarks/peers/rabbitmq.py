@@ -1,4 +1,4 @@
-"""RabbitMQ: a quorum queue on three nodes, through aio-pika."""
+"""RabbitMQ: a quorum queue on three nodes, with aio-pika."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PREFETCH = 1000
 
 
 class RabbitMQ(Peer):
-    """Three Erlang nodes; publisher confirms; consumers acknowledge."""
+    """Three RabbitMQ nodes, used with publisher confirms and consumer acks."""
 
     title = "RabbitMQ quorum queue"
     consensus = "Raft"
@@ -43,7 +43,7 @@ class RabbitMQ(Peer):
         self._place: dict[str, int] = {}  # queue -> number of the node that leads it
         self._killed: int | None = None
         self._kills = 0
-        # Bound schedulers of three nodes would all sit on the same few processors.
+        # Unbind the schedulers, or all three nodes would use the same few CPUs.
         self._nodes = Nodes(self._servers, free_port_base(7), 3, emulator="+sbt u")
         self._nodes.start(1, 2, 3)
 
@@ -57,7 +57,7 @@ class RabbitMQ(Peer):
         return await aio_pika.connect(f"amqp://guest:guest@127.0.0.1:{self._nodes.port(number)}/")
 
     async def create(self, topic: str) -> None:
-        # The leader is where the queue is declared.
+        # The node on which a queue is declared becomes its leader.
         self._place[topic] = number = 1 + self._kills % 3
         connection = await self._connect(number)
         async with closing(connection):
@@ -66,7 +66,7 @@ class RabbitMQ(Peer):
 
     @contextlib.asynccontextmanager
     async def publisher(self, topic: str, *, killing: bool = False) -> AsyncIterator[Send]:
-        # A connection to a node that stays waits for the new leader instead of being made anew.
+        # A connection to a surviving node waits for the new leader without reconnecting.
         leader = self._place[topic]
         connection = await self._connect(leader % 3 + 1 if killing else leader)
         async with closing(connection):

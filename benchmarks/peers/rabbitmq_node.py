@@ -1,4 +1,4 @@
-"""Nodes of RabbitMQ on loopback, from conda-forge: one alone, or a cluster."""
+"""A RabbitMQ node or cluster on loopback, installed from conda-forge."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.peers.conda import installed
 from benchmarks.peers.servers import Servers
 
 PACKAGE = ("rabbitmq-server", "4.2")
-READY_S = 300.0  # it takes its time where others work, too
+READY_S = 300.0  # startup is slow on a busy machine
 CONFIG = """listeners.tcp.default = 127.0.0.1:{port}
 log.file.level = warning
 disk_free_limit.absolute = 100MB
@@ -19,19 +19,19 @@ cluster_formation.peer_discovery_backend = classic_config
 
 
 class Nodes:
-    """Nodes 1 to `count`, which find each other through an `epmd` of their own."""
+    """Nodes 1 to `count`, which discover each other through a private `epmd`."""
 
     def __init__(self, servers: Servers, base: int, count: int = 1, emulator: str = "") -> None:
-        """Starts none yet.
+        """Start `epmd`, but no nodes.
 
         Args:
-            servers: Where their processes and files are.
-            base: The first of the `1 + 2 * count` ports that they take.
-            count: How many form the cluster.
-            emulator: Further options of Erlang.
+            servers: Owner of the processes and files.
+            base: The first of the `1 + 2 * count` ports to use.
+            count: Cluster size.
+            emulator: Extra Erlang options.
 
         Raises:
-            MissingError: There is no RabbitMQ, and it cannot be installed.
+            MissingError: RabbitMQ is missing and cannot be installed.
         """
         self._servers, self._base, self._count, self._emulator = servers, base, count, emulator
         self._place = installed(*PACKAGE)
@@ -42,11 +42,11 @@ class Nodes:
         servers.wait_port("epmd", base)
 
     def port(self, number: int) -> int:
-        """Returns where clients connect to a node."""
+        """Return the client port of a node."""
         return self._base + 2 * number - 1
 
     def start(self, *numbers: int) -> None:
-        """Starts nodes at once; returns when they take connections, as members of the cluster."""
+        """Start nodes in parallel and wait until they have joined and accept clients."""
         script = f"{self._place}/lib/rabbitmq/sbin/rabbitmq-server"
         for number in numbers:
             self._servers.start(f"rabbit{number}", [script], self._prepare(number))
@@ -54,7 +54,7 @@ class Nodes:
             self._servers.wait(f"rabbit{number}", partial(_answers, self.port(number)), READY_S)
 
     def _prepare(self, number: int) -> dict[str, str]:
-        """Writes what a node is configured by, and returns its environment."""
+        """Write a node's configuration and return its environment."""
         directory = self._servers.directory / f"rabbit{number}"
         directory.mkdir(exist_ok=True)
         config = CONFIG.format(port=self.port(number))
@@ -65,9 +65,9 @@ class Nodes:
         arguments = "-noinput -setcookie dledger -kernel inet_dist_use_interface {127,0,0,1}"
         return {
             **self._path,
-            "HOME": str(self._servers.directory),  # of the cookie
+            "HOME": str(self._servers.directory),  # location of the Erlang cookie
             "ERL_EPMD_PORT": str(self._base),
-            "RABBITMQ_ALLOW_INPUT": "1",  # the server takes the shell's place: one process
+            "RABBITMQ_ALLOW_INPUT": "1",  # makes the script exec the server: one process
             "RABBITMQ_NODENAME": f"rabbit{number}@localhost",
             "RABBITMQ_DIST_PORT": str(self.port(number) + 1),
             "RABBITMQ_CONFIG_FILE": str(directory / "rabbitmq.conf"),
@@ -81,10 +81,10 @@ class Nodes:
 
 
 def _answers(port: int) -> bool:
-    """Whether a node speaks AMQP: for a while it listens, and closes connections."""
+    """Return whether a node speaks AMQP. A starting node accepts and then disconnects."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=5) as probe:
             probe.sendall(b"AMQP\x00\x00\x09\x01")
-            return probe.recv(1) == b"\x01"  # a frame with a method: its greeting
+            return probe.recv(1) == b"\x01"  # method frame: the server's greeting
     except OSError:
         return False

@@ -1,4 +1,4 @@
-"""Redis: a stream, a primary and two replicas, three sentinels, through redis-py."""
+"""Redis Streams: a primary, two replicas and three sentinels, with redis-py."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ sentinel parallel-syncs peers 2
 
 
 class NotReplicatedError(Exception):
-    """WAIT counted no replica in time: the message may be lost with the primary."""
+    """WAIT timed out without a replica, so the message may be lost with the primary."""
 
 
 class RedisStreams(Peer):
-    """XADD, then WAIT 1. Commands of a window travel in one pipeline, as redis-py does that."""
+    """Redis, written with XADD and WAIT 1. Each window is sent as one pipeline."""
 
     title = "Redis stream, WAIT 1, AOF always"
     consensus = "none"
@@ -87,7 +87,7 @@ class RedisStreams(Peer):
         self._servers.start(f"sentinel{number}", command)
 
     def _wait_whole(self) -> None:
-        """Waits until the sentinels know each other and the primary, and both replicas follow."""
+        """Wait until the sentinels know all nodes and both replicas are online."""
 
         async def whole() -> bool:
             async with redis.Redis(port=self._base + 3) as watcher:
@@ -106,7 +106,7 @@ class RedisStreams(Peer):
         def is_whole() -> bool:
             try:
                 return asyncio.run(whole())
-            except RedisError:  # somebody is not there yet
+            except RedisError:  # a server is not up yet
                 return False
 
         self._servers.wait(f"redis{self._primary}", is_whole)
@@ -118,12 +118,12 @@ class RedisStreams(Peer):
         return {f"redis{number}": self._servers.pid(f"redis{number}") for number in range(3)}
 
     def _client(self, number: int) -> redis.Redis:
-        # Who finds all connections busy waits for one.
+        # This pool blocks when all connections are busy.
         pool = redis.BlockingConnectionPool(host="127.0.0.1", port=self._base + number)
         return redis.Redis.from_pool(pool)
 
     async def create(self, topic: str) -> None:
-        """A stream comes into being with its first message; its group reads from there."""
+        """Create the stream and a consumer group that reads it from the start."""
         async with self._client(self._primary) as client:
             await client.xgroup_create(topic, GROUP, id="0", mkstream=True)
 
@@ -149,7 +149,7 @@ class RedisStreams(Peer):
             await client.aclose()
 
     async def publish(self, topic: str, body: bytes, window: int, seconds: float) -> Done:
-        """A connection of redis-py has one pipeline under way: the window is its length."""
+        """Publish in pipelines of `window` messages, one pipeline at a time."""
         sent = 0
         async with self._client(self._primary) as client:
             started = time.perf_counter()
@@ -166,7 +166,7 @@ class RedisStreams(Peer):
     @contextlib.asynccontextmanager
     async def subscriber(self, topic: str, handle: Handle) -> AsyncIterator[None]:
         async def take(client: redis.Redis) -> None:
-            """Acknowledges what it has read together with the next read."""
+            """Read in a loop, pipelining each read with the acks of the previous one."""
             read: list[bytes] = []
             while True:
                 pipeline = client.pipeline(transaction=False)

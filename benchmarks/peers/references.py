@@ -1,4 +1,4 @@
-"""What goals compare dledger with, other than peers: its release, its disk, the limit program."""
+"""Baselines for the goals, besides peers: a dledger release, fdatasync, limit program."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LONE_FEWER, PACED_FEWER = 20, 10
 
 
 def measure(*, is_release_first: bool) -> Iterator[Sample]:
-    """Yields one round."""
+    """Yield the samples of one round."""
     with tempfile.TemporaryDirectory(prefix="dledger-release-") as name:
         place = Path(name)
         release = unpack(goals.RELEASE_COMMIT, place / "checkout")
@@ -37,8 +37,8 @@ def measure(*, is_release_first: bool) -> Iterator[Sample]:
 
 
 def _request_cost_us(side: Side) -> float:
-    """Returns the processor time of client and servers for a lone send, without their start."""
-    side.bench("latency", LONE_SENDS * LONE_FEWER // 10)  # warms up
+    """Return client plus server CPU time per single send, excluding startup."""
+    side.bench("latency", LONE_SENDS * LONE_FEWER // 10)  # warm-up
     few, many = (side.bench("latency", count * LONE_FEWER) for count in (1, 1 + LONE_SENDS))
     return sum(many[who] - few[who] for who in ("client_s", "servers_s")) / LONE_SENDS * 1e6
 

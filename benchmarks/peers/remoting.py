@@ -1,4 +1,4 @@
-"""Peers that speak RocketMQ's protocol: dledger and Apache RocketMQ, with the same clients."""
+"""Base class for the peers that speak RocketMQ remoting: dledger and Apache RocketMQ."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ from dledger.model import MessageQueue
 QUEUES = 4
 JARS = "rocketmq"
 OPENED = ("java.base/sun.nio.ch", "java.base/java.nio", "java.base/jdk.internal.ref")
-JAVA_THREADS = 64  # the benchmark client's own default
-WARM_UP_S = 3.0  # of a JVM that has just started
+JAVA_THREADS = 64  # default of Apache's benchmark client
+WARM_UP_S = 3.0  # for a newly started JVM
 WINDOW = 1000
-PULL = 500  # as many at a time as the other peers' consumers get
+PULL = 500  # same batch size as the other peers' consumers
 _RATE = re.compile(r"Send TPS: (\d+)")
 
 
 def java(heap: str, *more: str) -> list[str]:
-    """Returns how a JVM with Apache RocketMQ's classes begins."""
+    """Return the start of a `java` command line with Apache RocketMQ's class path."""
     more += tuple(f"--add-opens={package}=ALL-UNNAMED" for package in OPENED)
     more += tuple(f"--add-exports={package}=ALL-UNNAMED" for package in OPENED)
     return jvm.command(JARS, heap, *more)
@@ -52,7 +52,7 @@ class RemotingPeer(Peer):
 
     @property
     def nameserver(self) -> str:
-        """Where clients begin."""
+        """The nameserver address."""
         raise NotImplementedError
 
     async def create(self, topic: str) -> None:
@@ -70,11 +70,11 @@ class RemotingPeer(Peer):
             yield send
 
     async def consume(self, topic: str, count: int, seconds: float, each: int) -> Done:
-        """One by one to a handler, or pull by pull.
+        """Consume with a push consumer if `each` is 1, otherwise with a pull consumer.
 
-        A push consumer counts each message as done when its handler returns, and commits that every
-        few seconds. After a pull its offset, which stands for all before it, is committed while
-        others follow, one commit of a queue at a time; the last is waited for.
+        The push consumer acks a message when its handler returns and commits every few seconds. The
+        pull consumer commits in the background after a pull, with one commit in flight per queue,
+        and waits for the final commit.
         """
         if each == 1:
             until = Until(count)
@@ -130,13 +130,13 @@ class RemotingPeer(Peer):
                 await running
 
     async def one_a_request(self, topic: str, size: int, count: int) -> float:
-        """Returns messages per second when each travels in a request of its own."""
+        """Return the message rate with one message per request."""
         address = await single_send_throughput.leader_of(self.nameserver, topic, QUEUES)
         options = argparse.Namespace(queues=QUEUES, size=size, messages=count, window=WINDOW)
         return (await single_send_throughput.send(address, topic, options))["messages_per_s"]
 
     def java_client(self, directory: Path, topic: str, size: int, seconds: float) -> float:
-        """Returns what Apache RocketMQ's own benchmark producer says it sends per second."""
+        """Return the send rate that Apache RocketMQ's benchmark producer reports."""
         servers = Servers(directory)
         main = "org.apache.rocketmq.example.benchmark.Producer"
         command = [*java("512m", f"-Duser.home={directory}"), main, "-n", self.nameserver]
@@ -152,5 +152,5 @@ class RemotingPeer(Peer):
 
 
 def _rates(servers: Servers) -> list[float]:
-    """Returns what the benchmark client has printed, once a second."""
+    """Return the per-second rates that the benchmark client has printed."""
     return [float(rate) for rate in _RATE.findall(servers.output("benchmark"))]

@@ -1,4 +1,4 @@
-"""From samples to lines, as `benchmarks/table.py` has them, and to the table in the docs. Pure."""
+"""Aggregation of samples into result lines, as in `table.py`, and a Markdown table."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.table import line
 
-MARKER = "peers"  # in the page
+MARKER = "peers"  # marks the table in the Markdown page
 FACTS = {
     "version": "version",
     "consensus": "consensus",
@@ -30,13 +30,13 @@ class Sample(NamedTuple):
 
 @dataclass
 class Results:
-    """What a run has found.
+    """The results of a run.
 
     Attributes:
-        facts: What is to be known of each peer that could run: title, version, ...
-        samples: Measured values, of all rounds.
-        rounds: How many were begun.
-        problems: Peers that cannot run here and cases that failed, with the reason.
+        facts: Title, version and other properties of each peer that could run.
+        samples: Measured values of all rounds.
+        rounds: Number of rounds started.
+        problems: Unavailable peers and failed cases, with reasons.
     """
 
     facts: dict[str, dict[str, str]] = field(default_factory=dict)
@@ -46,7 +46,7 @@ class Results:
 
 
 def lines(results: Results) -> list[dict[str, Any]]:
-    """Returns a line per peer, row and figure: the median of its samples, and their range."""
+    """Return the median and range of the samples for each peer, case and metric."""
     grouped: dict[tuple[str, str, str], list[float]] = {}
     for sample in results.samples:
         grouped.setdefault(sample[:3], []).append(sample.value)
@@ -67,7 +67,7 @@ def lines(results: Results) -> list[dict[str, Any]]:
 
 
 def markdown(found: list[dict[str, Any]], problems: Iterable[str] = ()) -> str:
-    """Returns a table with a column per peer, and below it what could not be measured."""
+    """Return a table with one column per peer, followed by the list of problems."""
     peers = list(dict.fromkeys(entry["peer"] for entry in found))
     about: dict[str, Mapping[str, Any]] = {entry["peer"]: entry for entry in found}
     rows = list(dict.fromkeys((entry["name"], entry["figure"]) for entry in found))
@@ -86,7 +86,7 @@ def markdown(found: list[dict[str, Any]], problems: Iterable[str] = ()) -> str:
 
 
 def number(value: float) -> str:
-    """Returns a figure as tables show it."""
+    """Format a value for a table."""
     return f"{value:,.0f}" if value >= 100 else f"{value:g}"
 
 
@@ -98,7 +98,7 @@ def _cell(entry: Mapping[str, Any] | None) -> str:
     if entry is None:
         return "-"
     value = number(entry["value"])
-    # Of a fail-over the range says more than the middle.
+    # For failover times, the range is more informative than the median.
     if entry["figure"] == "s" and entry["samples"] > 1:
         return f"{value} ({entry['low']:g} to {entry['high']:g})"
     return value

@@ -1,11 +1,11 @@
-"""dledger beside other replicated brokers, each measured alone, in turns, in one run.
+"""Comparison of dledger with other replicated brokers, measured one at a time.
 
-    make bench-peers                                 about an hour; to build/peers.json
-    build/peers/venv/bin/python benchmarks/peers/run.py --quick      which peers run here?
-    ... run.py --peer rabbitmq --peer dledger        only these
-    ... run.py --from build/peers.json --write       the tables of an earlier run into the docs
+    make bench-peers                            about an hour; to build/peers.json
+    build/peers/venv/bin/python benchmarks/peers/run.py --quick      smoke test
+    ... run.py --peer rabbitmq --peer dledger   only these peers
+    ... run.py --from build/peers.json --write  write saved results to the docs
 
-Exit codes: 0: every peer that can run here was measured; 1: a case failed; 2: wrong usage.
+Exit code: 0 if every available peer was measured, 1 if a case failed, 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from interop.table import rewrite
 PAGE = Path(__file__).with_name("README.md")
 GOALS_PAGE = machine.ROOT / "docs" / "performance.md"
 OUT = machine.ROOT / "build" / "peers.json"
-# Name -> where its class is. A module imports its client, which may not be installed.
+# Peer name -> "module:class". Imported lazily, since a client may not be installed.
 PEERS = {
     "dledger": "benchmarks.peers.dledger_cluster:Dledger",
     "rabbitmq": "benchmarks.peers.rabbitmq:RabbitMQ",
@@ -48,7 +48,7 @@ RELEASE_FACTS = {"title": f"dledger at {goals.RELEASE_COMMIT}"}
 
 
 def load(name: str) -> Peer | str:
-    """Returns a peer, or why it cannot run here."""
+    """Return a peer, or the reason why it cannot run here."""
     module, _, kind = PEERS[name].partition(":")
     try:
         peer: Peer = getattr(importlib.import_module(module), kind)()
@@ -63,10 +63,10 @@ def measure(
     minutes: float,
     keep: Callable[[Results], None] = lambda _: None,
 ) -> Results:
-    """Measures peers in turns, each alone; every other round in the opposite order.
+    """Measure the peers one at a time, reversing their order in every other round.
 
-    Begins no round that would probably end later than so many minutes from now. What is known
-    after a round goes to `keep`.
+    No round is started that would probably end more than `minutes` from now. `keep` is called with
+    the results after each round.
     """
     results = Results()
     peers: dict[str, Peer] = {}
@@ -111,13 +111,13 @@ def _add_references(results: Results, *, is_release_first: bool) -> None:
         for sample in references.measure(is_release_first=is_release_first):
             results.samples.append(sample)
             say(json.dumps(sample._asdict()))
-    except Exception as error:  # a checkout without its history, say: the peers' rows stay
+    except Exception as error:  # e.g. a shallow clone; keep the peers' results
         results.problems.append(f"references: failed: {type(error).__name__}: {error}")
         say(results.problems[-1])
 
 
 def run_all(options: argparse.Namespace) -> dict[str, Any]:
-    """Measures what was asked for; returns what is in the file, which has every round at once."""
+    """Run the selected benchmarks, save the results after each round and return them."""
     about, began = machine.facts(), time.monotonic()
     content: dict[str, Any] = {}
 
@@ -140,18 +140,27 @@ def run_all(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def main() -> int:
-    """Measures, prints the table and writes it as JSON, and into the docs if asked to."""
+    """Measure, print the tables, save the JSON and optionally update the docs."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--peer", action="append", choices=PEERS, help="all by default")
-    parser.add_argument("--quick", action="store_true", help="small: does everything run?")
-    parser.add_argument("--rounds", type=int, default=Sizes.rounds)
-    parser.add_argument("--kills", type=int, default=Sizes.kills, help="in each round")
     parser.add_argument(
-        "--minutes", type=float, default=90.0, help="begin no round that ends later"
+        "--peer", action="append", choices=PEERS, help=("peer to measure (default: all)")
     )
-    parser.add_argument("--json", type=Path, help=f"{OUT}; with --quick none, by default")
-    parser.add_argument("--from", dest="earlier", type=Path, help="show this run's, measure none")
-    parser.add_argument("--write", action="store_true", help="the tables into the docs")
+    parser.add_argument("--quick", action="store_true", help="smoke test with small sizes")
+    parser.add_argument("--rounds", type=int, default=Sizes.rounds)
+    parser.add_argument("--kills", type=int, default=Sizes.kills, help="leader kills per round")
+    parser.add_argument(
+        "--minutes",
+        type=float,
+        default=90.0,
+        help=("start no round that would end after this many minutes"),
+    )
+    parser.add_argument(
+        "--json", type=Path, help=(f"result file (default: {OUT}; none with --quick)")
+    )
+    parser.add_argument(
+        "--from", dest="earlier", type=Path, help=("report saved results; run nothing")
+    )
+    parser.add_argument("--write", action="store_true", help="write the tables to the docs")
     options = parser.parse_args()
     if not options.quick:
         options.json = options.json or OUT

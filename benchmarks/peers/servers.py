@@ -1,4 +1,4 @@
-"""Servers of a peer as child processes on loopback, ended by their ids."""
+"""Management of a peer's servers as child processes on loopback."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _PR_SET_PDEATHSIG = 1
 
 
 class StartError(Exception):
-    """A server did not come up; the text has the end of its output."""
+    """A server failed to start. The message includes the end of its output."""
 
 
 class Servers:
-    """The processes of one peer and the directory in which they work."""
+    """The processes of one peer and their working directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -29,11 +29,11 @@ class Servers:
     def start(
         self, name: str, command: list[str], environment: Mapping[str, str] | None = None
     ) -> None:
-        """Starts a process; its output goes to NAME.out in the directory."""
+        """Start a process, with its output in NAME.out in the working directory."""
         library = ctypes.CDLL(None)
 
         def die_with_parent() -> None:
-            # However this program ends, no server stays behind.
+            # Kill the server when the harness exits, for whatever reason.
             library.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
         with (self.directory / f"{name}.out").open("ab") as output:
@@ -44,15 +44,15 @@ class Servers:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C is for the harness, which then ends them in order
+                start_new_session=True,  # the harness handles Ctrl-C and stops the servers
                 preexec_fn=die_with_parent,
             )
 
     def wait(self, name: str, ready: Callable[[], bool], timeout_s: float = READY_S) -> None:
-        """Waits until a server is ready.
+        """Wait until a server is ready.
 
         Raises:
-            StartError: It ended, or the time is over.
+            StartError: The server exited or the wait timed out.
         """
         deadline = time.monotonic() + timeout_s
         while not ready():
@@ -64,28 +64,28 @@ class Servers:
             time.sleep(0.03)
 
     def wait_port(self, name: str, port: int) -> None:
-        """Waits until a server listens on its port."""
+        """Wait until a server listens on its port."""
         self.wait(name, lambda: listens(port))
 
     def output(self, name: str) -> str:
-        """Returns what a server has printed."""
+        """Return a server's output."""
         return (self.directory / f"{name}.out").read_text(errors="replace")
 
     def pid(self, name: str) -> int:
-        """Returns the id of a process that was started."""
+        """Return a server's pid."""
         return self._processes[name].pid
 
     def ended(self) -> list[str]:
-        """Returns the names of those that run no more."""
+        """Return the names of the servers that have exited."""
         return [name for name, process in self._processes.items() if process.poll() is not None]
 
     def kill(self, name: str) -> None:
-        """kill -9; returns when the process is gone."""
+        """Kill a server with SIGKILL and wait for it to exit."""
         self._processes[name].kill()
         self._processes[name].wait()
 
     def stop(self) -> None:
-        """Ends all that run, at once: nobody needs their data any more."""
+        """Kill all servers. Their data is not needed any more."""
         for process in self._processes.values():
             process.kill()
         for process in self._processes.values():
@@ -94,20 +94,20 @@ class Servers:
 
 
 def _plain_environment() -> dict[str, str]:
-    """Returns this process's environment without what is meant for Python or other servers."""
+    """Return a minimal environment, without variables for Python or other servers."""
     kept = ("PATH", "LANG", "LC_ALL", "JAVA_HOME", "TMPDIR")
     return {name: os.environ[name] for name in kept if name in os.environ}
 
 
 def listens(port: int) -> bool:
-    """Returns whether somebody listens on a port of loopback."""
+    """Return whether a loopback port accepts connections."""
     with socket.socket() as probe:
         probe.settimeout(0.5)
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def memory_mb(pid: int, *, peak: bool = False) -> float:
-    """Returns the resident memory of a process, or the most it ever had, in MB (10^6 bytes)."""
+    """Return a process's current or peak resident memory in MB (10^6 bytes)."""
     wanted = "VmHWM:" if peak else "VmRSS:"
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith(wanted):

@@ -1,7 +1,7 @@
-"""Connections that do nothing: they are there, and come back when their server does.
+"""Idle connections for `benchmarks/soak.py`: `python crowd.py COUNT ADDRESS...`.
 
-A process of `benchmarks/soak.py`: `python crowd.py COUNT ADDRESS...`. Prints how many there are, as
-JSON, every few seconds; ends when its standard input is closed.
+Each connection is reopened when it is lost. Prints the connection count as JSON every few seconds,
+and exits when stdin is closed.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ _AT_ONCE = 50
 
 
 class Crowd:
-    """So many idle connections, shared out over the addresses.
+    """A set of idle connections, spread evenly over the addresses.
 
     Attributes:
-        connected: How many there are now.
+        connected: Number of open connections.
     """
 
     def __init__(self, addresses: Sequence[str], count: int) -> None:
@@ -35,7 +35,7 @@ class Crowd:
         self.connected = 0
 
     async def run(self) -> None:
-        """Keeps them all, until cancelled."""
+        """Keep all connections open until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for number in range(self._count):
                 tasks.create_task(self._stay(self._addresses[number % len(self._addresses)]))
@@ -51,7 +51,7 @@ class Crowd:
                 continue
             self.connected += 1
             try:
-                await reader.read()  # until the server ends it: it has none idle for ever
+                await reader.read()  # until the server closes it, e.g. on idle timeout
             except OSError:
                 pass
             finally:
@@ -61,7 +61,7 @@ class Crowd:
 
 
 async def report(crowd: Crowd) -> None:
-    """Says how many there are, for ever."""
+    """Print the connection count periodically."""
     while True:
         sys.stdout.write(json.dumps({"connected": crowd.connected}) + "\n")
         sys.stdout.flush()
@@ -69,7 +69,7 @@ async def report(crowd: Crowd) -> None:
 
 
 async def run(count: int, addresses: Sequence[str]) -> None:
-    """Keeps the connections until standard input is closed."""
+    """Keep the connections open until stdin is closed."""
     crowd = Crowd(addresses, count)
     tasks = [asyncio.create_task(crowd.run()), asyncio.create_task(report(crowd))]
     await asyncio.to_thread(sys.stdin.read)

@@ -1,7 +1,8 @@
-"""What each group is owed: one byte a message, whatever its length. Pure.
+"""Tracking of expected deliveries, with one byte per message and consumer group.
 
-A message is *owed* once it is acknowledged, to every group of its stream. One that was refused for
-certain, or rolled back, must never come. Of one whose outcome is unknown either may happen.
+An acknowledged message is *owed* to every consumer group of its stream. A message that was
+definitely rejected or rolled back must never be delivered. A message with an unknown outcome may or
+may not be delivered.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ _SHOWN_MAX: Final = 5
 
 
 class Stream:
-    """The messages of one topic, numbered in the order in which they were sent.
+    """The messages of one topic, numbered in send order.
 
     Attributes:
         name: The topic.
-        groups: Who reads it.
-        acknowledged: How many messages are owed.
-        repeated: Deliveries of messages that the group had got before.
+        groups: The consumer groups that read the topic.
+        acknowledged: Number of acknowledged messages.
+        repeated: Number of duplicate deliveries.
     """
 
     def __init__(self, name: str, groups: Sequence[str]) -> None:
@@ -36,28 +37,28 @@ class Stream:
         self._missing = dict.fromkeys(groups, 0)
 
     def new_message(self) -> int:
-        """Returns the number of a message that is about to be sent."""
+        """Allocate the number of a message that is about to be sent."""
         self._fates.append(UNKNOWN)
         for came in self._came.values():
             came.append(0)
         return len(self._fates) - 1
 
     def acknowledge(self, number: int) -> None:
-        """Takes note that a message is stored, and visible or going to be."""
+        """Record that a message is stored and must be delivered."""
         self._fates[number] = OWED
         self.acknowledged += 1
         for group, came in self._came.items():
             self._missing[group] += not came[number]
 
     def forbid(self, number: int) -> None:
-        """Takes note that a message must not come."""
+        """Record that a message must not be delivered."""
         self._fates[number] = FORBIDDEN
         for group, came in self._came.items():
             if came[number]:
                 self.complain(f"{group} got message {number}, which was never to be seen")
 
     def deliver(self, group: str, number: int) -> bool:
-        """Takes note that a group got a message; says whether it was the first time."""
+        """Record a delivery and return whether it was the first to this group."""
         came = self._came[group]
         if not 0 <= number < len(came):
             self.complain(f"{group} got message {number}, which nobody has sent")
@@ -73,16 +74,16 @@ class Stream:
         return True
 
     def complain(self, text: str) -> None:
-        """Notes what is wrong; the first few are shown."""
+        """Record a problem. Only the first few are reported in full."""
         self.problems.append(f"{self.name}: {text}")
 
     @property
     def missing(self) -> int:
-        """How many deliveries are owed, all groups together."""
+        """The number of outstanding deliveries over all consumer groups."""
         return sum(self._missing.values())
 
     def verdict(self) -> list[str]:
-        """Returns what is wrong now that everything should have come."""
+        """Return the problems, counting outstanding deliveries as lost."""
         found = self.problems[:_SHOWN_MAX]
         if len(self.problems) > _SHOWN_MAX:
             found.append(f"{self.name}: {len(self.problems) - _SHOWN_MAX} more of this kind")
@@ -95,7 +96,7 @@ class Stream:
         return found
 
     def figures(self) -> dict[str, Any]:
-        """Returns counts for the report."""
+        """Return the counts for the report."""
         return {
             "sent": len(self._fates),
             "acknowledged": self.acknowledged,

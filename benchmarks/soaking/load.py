@@ -1,7 +1,7 @@
-"""The clients' process of `benchmarks/soak.py`: `python load.py NAMESERVER RATE SEED FOLDER`.
+"""Load process of `benchmarks/soak.py`: `python load.py NAMESERVER RATE SEED FOLDER`.
 
-Prints a JSON object of counters every few seconds. When its standard input is closed it stops
-sending, waits until everything owed has come, and prints what is wrong as the last line.
+Prints counters as JSON every few seconds. When stdin is closed, it stops sending, waits for
+outstanding deliveries and prints the problems in its last line.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from dledger import AsyncAdmin
 from dledger.errors import DLedgerError
 
 REPORT_S = 5.0
-DRAIN_S = 150.0  # a lock outlives its owner by a minute, and some messages are late by choice
+DRAIN_S = 150.0  # a queue lock outlives its owner by a minute; some messages are delayed
 _TOPICS = (PLAIN, ORDERED, LATER, HALVES, QUESTIONS, CHANGING)
 
 
 async def run(nameserver: str, rate: float, seed: int, folder: Path) -> dict[str, Any]:
-    """Returns the counters at the end, and as `problems` what was wrong."""
+    """Run the load and return the final counters, including `problems`."""
     traffic = Traffic(nameserver, rate, seed, folder)
     async with AsyncAdmin(nameserver=nameserver) as admin:
         for topic in _TOPICS:
-            # What cannot share a request goes one at a time in each queue.
+            # Sends that cannot be batched go one at a time per queue, so use many queues.
             await admin.create_topic(topic, queue_count=4 if topic == CHANGING else 12)
         listening = asyncio.create_task(_wait_for_end(traffic.stopping))
         reporting = asyncio.create_task(_report(traffic))
@@ -57,7 +57,7 @@ async def _wait_for_end(stopping: asyncio.Event) -> None:
 
 
 async def _drained(traffic: Traffic, admin: AsyncAdmin) -> list[str]:
-    """Waits until all has come and is committed; returns what has not, or is wrong."""
+    """Wait until all messages are delivered and committed. Return the problems."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + DRAIN_S
     lags: dict[str, int] = {}
@@ -76,12 +76,12 @@ async def _drained(traffic: Traffic, admin: AsyncAdmin) -> list[str]:
 
 
 async def _lags(traffic: Traffic, admin: AsyncAdmin) -> dict[str, int]:
-    """Returns the groups that have not committed everything, and how much is left."""
+    """Return the lag of each consumer group that has any."""
     found = {}
     for stream in traffic.streams.values():
         for group in stream.groups:
             if group == "soak-broadcast":
-                continue  # its members keep their offsets themselves
+                continue  # broadcasting consumers store their offsets locally
             progress = await admin.consumer_progress(group, stream.name)
             lag = sum(queue.lag for queue in progress)
             if lag:
@@ -96,7 +96,7 @@ async def _report(traffic: Traffic) -> None:
 
 
 def figures(traffic: Traffic) -> dict[str, Any]:
-    """Returns the counters."""
+    """Return the counters."""
     streams = {name: stream.figures() for name, stream in traffic.streams.items()}
     return {
         "acknowledged": sum(stream["acknowledged"] for stream in streams.values()),

@@ -1,7 +1,7 @@
-"""The load: every kind of message, sent to topics that every kind of consumer reads.
+"""Soak test workload: every kind of message, read by every kind of consumer.
 
-Each activity runs until `stopping` is set, or, for consumers, `done`. A body begins with the
-message's number in its stream, so that the ledger knows it again.
+Producers run until `stopping` is set, and consumers until `done` is set. Each body starts with the
+message's number in its stream, which identifies it in the ledger.
 """
 
 from __future__ import annotations
@@ -37,21 +37,21 @@ from jepsen_tests.workloads.topic_changes import TopicChanges
 PLAIN, ORDERED, LATER, HALVES, QUESTIONS, CHANGING = (
     f"soak-{name}" for name in ("plain", "ordered", "later", "halves", "questions", "changing")
 )
-_STAY_S = (20.0, 60.0)  # how long a member of a group that comes and goes is there
+_STAY_S = (20.0, 60.0)  # lifetime range of a consumer that leaves and rejoins
 _FAILS = 0.02
 _LARGE, _SMALL = 20_000, 200
 _SHARDS = 16
-_RECEIVERS = 4  # of one simple consumer; on a busy machine each round takes long
+_RECEIVERS = 4  # concurrent receives of the simple consumer, to keep up on a busy machine
 _RETRY_S = 0.2
 
 
 def number_of(message: ReceivedMessage) -> int:
-    """Returns the number that a message was sent with."""
+    """Return the number at the start of a message's body."""
     return int(message.body.split(b" ", 1)[0])
 
 
 class Traffic:
-    """All activities over one cluster, and what they owe each other."""
+    """All producers and consumers of a run, and their expected deliveries."""
 
     def __init__(self, nameserver: str, rate: float, seed: int, folder: Path) -> None:
         self.streams = {
@@ -68,7 +68,7 @@ class Traffic:
         self.stopping = asyncio.Event()
         self.done = asyncio.Event()
         self.answered = self.changes = 0
-        self.failures: Counter[str] = Counter()  # by topic and kind of error
+        self.failures: Counter[str] = Counter()  # by topic and error type
         self._nameserver = nameserver
         self._rate = rate
         self._chance = random.Random(seed)
@@ -77,7 +77,7 @@ class Traffic:
         self._due_ms: dict[int, float] = {}
 
     def producers(self) -> list[Awaitable[None]]:
-        """Returns the activities that end with `stopping`."""
+        """Return the coroutines that run until `stopping` is set."""
         return [
             self._send_plain(),
             self._send_ordered(),
@@ -88,7 +88,7 @@ class Traffic:
         ]
 
     def consumers(self) -> list[Awaitable[None]]:
-        """Returns the activities that end with `done`."""
+        """Return the coroutines that run until `done` is set."""
         return [
             self._push(PLAIN, "soak-push", comes_and_goes=True, fails=_FAILS),
             self._push(PLAIN, "soak-push", comes_and_goes=False, fails=_FAILS),
@@ -122,7 +122,7 @@ class Traffic:
     # --- sending ------------------------------------------------------------------------------
 
     async def _pace(self, share: float) -> bool:
-        """Waits for the next turn of an activity; says whether there is one."""
+        """Wait a random interval before the next send. Return False when stopping."""
         wait_s = self._chance.expovariate(self._rate * share)
         try:
             async with asyncio.timeout(wait_s):
@@ -136,7 +136,7 @@ class Traffic:
         return b"%d %s" % (number, bytes(size))
 
     async def _owe(self, stream: Stream, numbers: list[int], sending: Awaitable[Any]) -> Any:
-        """Waits for a send; notes what its outcome means."""
+        """Await a send and record its outcome in the ledger."""
         try:
             result = await sending
         except DLedgerError as error:
@@ -150,7 +150,7 @@ class Traffic:
         return result
 
     async def _send_plain(self) -> None:
-        """Single messages, batches, and some that nobody waits for."""
+        """Send single messages, batches and one-way messages."""
         stream = self.streams[PLAIN]
         async with (
             AsyncProducer("soak", nameserver=self._nameserver) as producer,
@@ -193,7 +193,7 @@ class Traffic:
             self._due_ms[number] = (time.time() + delay_s) * 1000
             sending = producer.send(Message(LATER, self._body(number)), delay=delay_s)
             if await self._owe(stream, [number], sending) is None:
-                self._due_ms.pop(number, None)  # it need not come, and may not be looked at
+                self._due_ms.pop(number, None)  # it may never be delivered, so drop its due time
 
         async with (
             AsyncProducer("soak", nameserver=self._nameserver) as producer,
@@ -203,7 +203,7 @@ class Traffic:
                 tasks.create_task(one(producer, stream.new_message()))
 
     async def _send_halves(self) -> None:
-        """Transactions: most are committed, some rolled back, some left to be asked about."""
+        """Send transactions. Most commit, some roll back, some await a broker check."""
         stream = self.streams[HALVES]
 
         def outcome(number: int) -> TransactionState:
@@ -219,7 +219,7 @@ class Traffic:
             try:
                 await producer.send(Message(HALVES, self._body(number)), decide)
             except DLedgerError as error:
-                # Perhaps stored all the same, and asked about later.
+                # The half message may still have been stored and be checked later.
                 self.failures[f"{HALVES} {type(error).__name__}"] += 1
                 return
             if outcome(number) is TransactionState.COMMIT:
@@ -234,10 +234,10 @@ class Traffic:
             async with asyncio.TaskGroup() as tasks:
                 while await self._pace(0.1):
                     tasks.create_task(one(producer, stream.new_message()))
-            await self.done.wait()  # brokers ask whoever is there
+            await self.done.wait()  # stay connected for transaction checks
 
     async def _ask(self) -> None:
-        """Questions, one after the other, whose answers are awaited."""
+        """Send request-reply messages sequentially and verify each reply."""
         stream = self.streams[QUESTIONS]
         async with AsyncProducer("soak-asking", nameserver=self._nameserver) as producer:
             while await self._pace(0.03):
@@ -250,10 +250,10 @@ class Traffic:
                 stream.acknowledge(number)
                 self.answered += 1
                 if answer.body != b"%d !" % number:
-                    stream.complain(f"question {number} was answered {answer.body!r}")
+                    stream.complain(f"request {number} got the wrong reply {answer.body!r}")
 
     async def _send_changing(self) -> None:
-        """Messages to a topic that grows, shrinks, and is deleted and created again."""
+        """Send to a topic that is expanded, shrunk, deleted and recreated."""
         stream = self.streams[CHANGING]
         async with (
             AsyncAdmin(nameserver=self._nameserver) as admin,
@@ -298,7 +298,7 @@ class Traffic:
         fails: float = 0.0,
         **settings: Any,
     ) -> None:
-        """A member of a group that is given its messages; perhaps one after the other."""
+        """Run a push consumer. With `comes_and_goes`, replace it periodically."""
         settings.setdefault("consume_from", ConsumeFrom.EARLIEST)
 
         async def handle(message: ReceivedMessage) -> None:
@@ -333,7 +333,7 @@ class Traffic:
                 stream.complain(f"message {number} came {early_ms:.0f} ms early")
 
     async def _pull(self) -> None:
-        """Reads all queues by hand, and commits."""
+        """Pull from all queues and commit."""
         async with AsyncPullConsumer("soak-pull", nameserver=self._nameserver) as consumer:
             queues = await self._certainly(lambda: consumer.queues(PLAIN))
             while not self.done.is_set():
@@ -346,7 +346,7 @@ class Traffic:
                         await asyncio.sleep(_RETRY_S)
 
     async def _simple(self) -> None:
-        """Takes messages one by one; some are given back, some forgotten until they come again."""
+        """Run a simple consumer that releases some messages and lets others time out."""
         consumer = AsyncSimpleConsumer(
             "soak-simple", subscriptions={PLAIN: "*"}, nameserver=self._nameserver
         )
@@ -355,7 +355,7 @@ class Traffic:
             luck = self._chance.random()
             if luck < _FAILS / 2:
                 return
-            with suppress(DLedgerError):  # then it comes again
+            with suppress(DLedgerError):  # on failure the message is redelivered
                 if luck < _FAILS:
                     await consumer.change_invisible_duration(message, 1)
                 else:
@@ -376,7 +376,7 @@ class Traffic:
                 tasks.create_task(receive())
 
     async def _answer(self) -> None:
-        """Answers questions."""
+        """Reply to request-reply messages."""
         async with AsyncProducer("soak-answers", nameserver=self._nameserver) as producer:
             consumer = AsyncPushConsumer(
                 "soak-answering",
@@ -387,7 +387,7 @@ class Traffic:
 
             async def handle(message: ReceivedMessage) -> None:
                 self._got(QUESTIONS, "soak-answering", message)
-                with suppress(DLedgerError):  # who asked has given up, or its broker is gone
+                with suppress(DLedgerError):  # the requester timed out or its broker is down
                     await producer.reply(message, b"%d !" % number_of(message))
 
             async with consumer, self._until_done(consumer.stop):
@@ -395,7 +395,7 @@ class Traffic:
 
     @asynccontextmanager
     async def _until_done(self, stop: Callable[[], None]) -> Any:
-        """Calls `stop` when all is done, if that is within the block."""
+        """Call `stop` if `done` is set while the block runs."""
 
         async def watch() -> None:
             await self.done.wait()

@@ -1,4 +1,4 @@
-"""What processes take of the machine while they live, and whether that grows."""
+"""Leak detection from samples of each process's memory, descriptors and threads."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
-WARM_UP_SHARE: Final = 0.25  # of a process's time: caches fill, and lists get their length
+WARM_UP_SHARE: Final = 0.25  # fraction of a process's lifetime in which caches fill
 WARM_UP_S_MAX: Final = 300.0
-LIFE_S_MIN: Final = 100.0  # who lived shorter says nothing
-_POINTS: Final = 120  # that a slope is made of
+LIFE_S_MIN: Final = 100.0  # shorter-lived processes are not evaluated
+_POINTS: Final = 120  # maximum number of points for a slope estimate
 
 
 class Sample(NamedTuple):
-    """One look at a process."""
+    """Resource usage of a process at one time."""
 
     at_s: float
     memory_bytes: int
@@ -27,11 +27,11 @@ class Sample(NamedTuple):
 
 
 class Bound(NamedTuple):
-    """How much something may grow over the time measured."""
+    """The growth allowed for one resource over the measured period."""
 
     name: str
     unit: float
-    share: float  # of what there was
+    share: float  # fraction of the initial level
     least: float
 
 
@@ -44,7 +44,7 @@ BOUNDS: Final = (
 
 @dataclass
 class Life:
-    """One process from its start to its end."""
+    """The samples of one process, from start to exit."""
 
     name: str
     pid: int
@@ -52,19 +52,19 @@ class Life:
 
 
 class Watch:
-    """Looks at processes again and again."""
+    """A collector of resource samples for several processes."""
 
     def __init__(self) -> None:
         self._lives: dict[tuple[str, int], Life] = {}
 
     def look(self, name: str, pid: int | None, now_s: float) -> None:
-        """Takes a sample, if the process is there."""
+        """Take a sample if the process is running."""
         sample = None if pid is None else read_sample(pid, now_s)
         if pid is not None and sample is not None:
             self._lives.setdefault((name, pid), Life(name, pid)).samples.append(sample)
 
     def lives(self) -> list[Life]:
-        """Returns those that were long enough to be judged."""
+        """Return the histories that are long enough to evaluate."""
         return [
             life
             for life in self._lives.values()
@@ -73,9 +73,9 @@ class Watch:
 
 
 def read_sample(pid: int, now_s: float) -> Sample | None:
-    """Returns what a process takes; None if it is gone.
+    """Return a process's resource usage, or None if it has exited.
 
-    Memory is its own: pages of mapped files are the system's to take back.
+    Only anonymous memory counts, because the kernel can reclaim file-backed pages.
     """
     folder = Path(f"/proc/{pid}")
     try:
@@ -90,7 +90,7 @@ def read_sample(pid: int, now_s: float) -> Sample | None:
 
 
 def slope(points: Sequence[tuple[float, float]]) -> float:
-    """Returns the median of the slopes between all pairs of points: outliers do not matter."""
+    """Return the median of all pairwise slopes (Theil-Sen), which ignores outliers."""
     step = -(-len(points) // _POINTS)
     thinned = points[::step]
     slopes = [(b - y) / (a - x) for (x, y), (a, b) in combinations(thinned, 2) if a != x]
@@ -98,7 +98,7 @@ def slope(points: Sequence[tuple[float, float]]) -> float:
 
 
 def grown(life: Life) -> list[tuple[Bound, float, float, float]]:
-    """Returns for each bound the level after the warm-up, the growth since, and what is allowed."""
+    """Return (bound, level after warm-up, growth, allowed growth) for each resource."""
     begin, end = life.samples[0].at_s, life.samples[-1].at_s
     warm = begin + min(WARM_UP_S_MAX, WARM_UP_SHARE * (end - begin))
     kept = [sample for sample in life.samples if sample.at_s >= warm]
@@ -112,7 +112,7 @@ def grown(life: Life) -> list[tuple[Bound, float, float, float]]:
 
 
 def verdict(lives: Sequence[Life]) -> list[str]:
-    """Returns who grew more than allowed."""
+    """Describe each resource that grew more than allowed."""
     return [
         f"{life.name} (pid {life.pid}): {bound.name} grew by {growth / bound.unit:.1f} "
         f"from {level / bound.unit:.1f} (unit {bound.unit:g}), allowed {allowed / bound.unit:.1f}"
