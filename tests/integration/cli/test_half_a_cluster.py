@@ -153,7 +153,7 @@ def test_a_killed_group_is_named_too_and_one_that_is_gone_for_good_is_forgotten(
     where = ["--nameserver", cluster.nameserver]
     assert run(["topic", "create", "whole", *where]) == DONE
     assert run(["group", "forget", "broker-b", *where]) == FAILED
-    assert "replicas of broker-b run" in capfd.readouterr().err
+    assert "replicas of broker-b are still running" in capfd.readouterr().err
     cluster.kill("broker-b-0")
     assert run(["topic", "create", "half", *where]) == UNKNOWN
     out, err = capfd.readouterr()
