@@ -136,22 +136,22 @@ BROKERS: Final = {
 
 
 @contextmanager
-def running(names: list[str], place: Path) -> Iterator[dict[str, Broker]]:
+def running(names: list[str], directory: Path) -> Iterator[dict[str, Broker]]:
     """Start the named brokers and keep them all running for the whole block."""
     from interop.celery.servers import Dledger, RabbitMQ, Redis
 
     found = {}
     with ExitStack() as stack:
         if "dledger" in names:
-            found["dledger"] = Broker(stack.enter_context(Dledger(place / "dledger")).url)
+            found["dledger"] = Broker(stack.enter_context(Dledger(directory / "dledger")).url)
         if "redis" in names:
-            server = stack.enter_context(Redis(place / "redis"))
+            server = stack.enter_context(Redis(directory / "redis"))
             found["redis"] = Broker(server.url)
         if "redis-synced" in names:
-            synced = Redis(place / "redis-synced", synced="always")
+            synced = Redis(directory / "redis-synced", synced="always")
             found["redis-synced"] = Broker(stack.enter_context(synced).url)
         if any(name.startswith("rabbitmq") for name in names):
-            url = stack.enter_context(RabbitMQ(place / "rabbitmq")).url
+            url = stack.enter_context(RabbitMQ(directory / "rabbitmq")).url
             found["rabbitmq"] = Broker(url)
             found["rabbitmq-synced"] = Broker(url, {**QUORUM, "task_default_queue": "quorum"})
         yield {name: found[name] for name in names}
@@ -160,22 +160,22 @@ def running(names: list[str], place: Path) -> Iterator[dict[str, Broker]]:
 # --- measuring ------------------------------------------------------------------------------------
 
 
-def measure(broker: Broker, tasks: int, place: Path) -> Figures:
+def measure(broker: Broker, tasks: int, directory: Path) -> Figures:
     """Measure send and worker throughput on one broker."""
     figures: Figures = {}
     for pool in ("prefork", "threads"):
         command = [sys.executable, __file__, "--send", str(tasks)]
-        environment = broker.environment(place)
+        environment = broker.environment(directory)
         sent = subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE)
         for name, value in json.loads(sent.stdout).items():
             figures[name] = max(value, figures.get(name, 0.0))
-        figures |= work(broker, pool, WARM_UP + 3 * (tasks // SENDERS * SENDERS), place)
+        figures |= work(broker, pool, WARM_UP + 3 * (tasks // SENDERS * SENDERS), directory)
     return figures
 
 
-def work(broker: Broker, pool: str, waiting: int, place: Path) -> Figures:
+def work(broker: Broker, pool: str, waiting: int, directory: Path) -> Figures:
     """Return the rate and CPU time per task of a worker that drains the backlog."""
-    with tempfile.TemporaryDirectory(dir=place) as name:
+    with tempfile.TemporaryDirectory(dir=directory) as name:
         counts = Path(name)
         command = [sys.executable, "-W", "ignore", "-m", "celery", "-q", "-A", "celery_tasks"]
         command += ["worker", "-c", "2", "-P", pool, "-l", "ERROR"]
@@ -231,7 +231,7 @@ def table(rounds: list[dict[str, Figures]]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
-        "brokers", nargs="*", metavar="BROKER", help=(f"any of {', '.join(BROKERS)} (default: all)")
+        "brokers", nargs="*", metavar="BROKER", help=f"any of {', '.join(BROKERS)} (default: all)"
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tasks", type=int, default=5000)
@@ -244,14 +244,14 @@ def main() -> None:
     print(describe(facts()), flush=True)
     rounds = []
     with tempfile.TemporaryDirectory(prefix="dledger-celery-") as name:
-        place = Path(name)
-        with running(options.brokers or list(BROKERS), place) as brokers:
+        directory = Path(name)
+        with running(options.brokers or list(BROKERS), directory) as brokers:
             for number in range(options.rounds):
                 first = number % len(brokers)
                 order = [*brokers][first:] + [*brokers][:first]
                 found = {}
                 for each in order:
-                    found[each] = measure(brokers[each], options.tasks, place)
+                    found[each] = measure(brokers[each], options.tasks, directory)
                     print(json.dumps({each: found[each]}), file=sys.stderr, flush=True)
                 rounds.append({each: found[each] for each in brokers})
     print(table(rounds))

@@ -102,7 +102,7 @@ KINDS = ("xdist", "asyncio", "interrupted", "failing")
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
-        "kinds", nargs="*", metavar="KIND", help=(f"any of {', '.join(KINDS)} (default: all)")
+        "kinds", nargs="*", metavar="KIND", help=f"any of {', '.join(KINDS)} (default: all)"
     )
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()

@@ -182,12 +182,18 @@ def until(condition: Callable[[], object], what: str, servers: Servers) -> None:
         time.sleep(0.1)
 
 
-def measure(place: Place, seconds: float, outstanding: int) -> dict[str, Result]:
+def measure(deployment: Place, seconds: float, outstanding: int) -> dict[str, Result]:
     """Run the Java load generator against a running system."""
     client = fetch(ROOT / "interop" / "grpc" / "java" / "pom.xml", "client")
     home = tempfile.mkdtemp(prefix="grpc-load-")
     command = ["java", "-Xmx512m", f"-Duser.home={home}", "-cp", f"{client}/*"]
-    command += [str(HERE / "Load.java"), place.endpoints, TOPIC, str(seconds), str(outstanding)]
+    command += [
+        str(HERE / "Load.java"),
+        deployment.endpoints,
+        TOPIC,
+        str(seconds),
+        str(outstanding),
+    ]
     results: dict[str, Result] = {}
     try:
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -195,10 +201,10 @@ def measure(place: Place, seconds: float, outstanding: int) -> dict[str, Result]
             for line in process.stdout:
                 word, *rest = line.split()
                 if word == "begin":
-                    before = processor_s(*place.pids)
+                    before = processor_s(*deployment.pids)
                 elif word == "end":
                     name, count, rate, p50, p99 = rest
-                    used = processor_s(*place.pids) - before
+                    used = processor_s(*deployment.pids) - before
                     results[name] = Result(float(rate), float(p50), float(p99), used, int(count))
         if process.returncode:
             raise SystemExit(f"the client exited with status {process.returncode}")
@@ -220,9 +226,9 @@ def main() -> None:
             continue
         with (
             tempfile.TemporaryDirectory(prefix="grpc-peers-") as directory,
-            system(Path(directory)) as place,
+            system(Path(directory)) as deployment,
         ):
-            results = measure(place, options.seconds, options.outstanding)
+            results = measure(deployment, options.seconds, options.outstanding)
         for name, r in results.items():
             what = PHASES[name].format(options.outstanding)
             per_core = r.count / r.cpu_s if r.cpu_s else 0

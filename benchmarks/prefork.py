@@ -74,7 +74,7 @@ def app(environ: dict[str, Any], start_response: Any) -> list[bytes]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument(
-        "kinds", nargs="*", metavar="KIND", help=(f"any of {', '.join(KINDS)} (default: all)")
+        "kinds", nargs="*", metavar="KIND", help=f"any of {', '.join(KINDS)} (default: all)"
     )
     parser.add_argument("--messages", type=int, default=10_000)
     parser.add_argument("--workers", type=int, default=4)

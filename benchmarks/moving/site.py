@@ -145,7 +145,7 @@ class Site:
         """Return the replica addresses registered with the nameserver on `host`."""
         address = f"{self.network.address(host)}:{NAMESERVER_PORT}"
         known = self.network.call(lambda: probe.cluster_addresses(address, timeout_s=0.5)) or {}
-        return {place for places in known.values() for place in places.values()}
+        return {replica for group in known.values() for replica in group.values()}
 
     def leader(self) -> str:
         """Wait for a leader and return its name."""

@@ -155,7 +155,7 @@ def main() -> int:
         help=("start no round that would end after this many minutes"),
     )
     parser.add_argument(
-        "--json", type=Path, help=(f"result file (default: {OUT}; none with --quick)")
+        "--json", type=Path, help=f"result file (default: {OUT}; none with --quick)"
     )
     parser.add_argument(
         "--from", dest="earlier", type=Path, help=("report saved results; run nothing")
