@@ -1,9 +1,8 @@
-"""What clients do between two leaders: a table in docs/rocketmq.md, written by `make docs`.
+"""Source of the table in docs/rocketmq.md on client behaviour while there is no leader.
 
-What a replica answers is asked of a real group by tests/integration/broker/test_between_leaders.py,
-which
-holds these rows against it. What clients make of it was read in their sources: rocketmq 5.3,
-rocketmq-client-go 2.1.2, rocketmq-clients as of August 2026.
+`make docs` writes the table. tests/integration/broker/test_between_leaders.py checks these rows
+against the responses of a real broker group. The clients' reactions were read from their sources:
+rocketmq 5.3, rocketmq-client-go 2.1.2 and rocketmq-clients as of August 2026.
 """
 
 from __future__ import annotations
@@ -12,13 +11,13 @@ from typing import Final, NamedTuple
 
 
 class Row(NamedTuple):
-    """Requests after which clients go on alike.
+    """A set of requests whose failures clients handle in the same way.
 
     Attributes:
-        what: They are for.
-        requests: Names of request codes.
-        calls: Methods of gRPC.
-        java, go, grpc: What the clients do with "not now" and "unknown".
+        what: Purpose of the requests.
+        requests: Names of the request codes.
+        calls: Names of the gRPC methods.
+        java, go, grpc: Each client's reaction to a transient error or an unknown outcome.
     """
 
     what: str
@@ -29,7 +28,7 @@ class Row(NamedTuple):
     grpc: str
 
 
-# Any replica answers these, so nothing is to be done.
+# Any replica serves these requests, so clients are unaffected.
 SERVED: Final = Row(
     "Pull, heartbeat",
     ("PULL_MESSAGE", "LITE_PULL_MESSAGE", "HEART_BEAT", "UNREGISTER_CLIENT", "CHECK_CLIENT_CONFIG"),
@@ -131,7 +130,7 @@ ROWS: Final = (
 
 
 def cells() -> list[tuple[str, str, str, str, str]]:
-    """Returns the table's rows."""
+    """Return the rows of the table."""
     return [
         (row.what, ", ".join((*row.requests, *row.calls)), row.java, row.go, row.grpc)
         for row in ROWS

@@ -1,4 +1,4 @@
-"""Writes docs/configuration.md from configuration records, commands and metrics: `make docs`."""
+"""Generator of docs/configuration.md from settings, commands and metrics. Run by `make docs`."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ _EXTREMES = (-1, 10**30)
 
 
 def page() -> str:
-    """Returns the whole page."""
+    """Return the text of the page."""
     replica = ReplicaConfig(id="a", address="127.0.0.1:1", raft_address="127.0.0.1:2")
     config = BrokerConfig(replica_id="a", replicas=[replica], data_directory=Path("data"))
     parts = [
@@ -123,7 +123,7 @@ def page() -> str:
 
 
 def _keys(record: object, prefix: str = "") -> str:
-    """Returns a row for each field that is not a section of its own."""
+    """Return a table of the record's fields, excluding nested sections."""
     meanings = _meanings(type(record))
     rows = []
     for each in dataclasses.fields(record):  # type: ignore[arg-type]
@@ -153,7 +153,7 @@ def _nameserver_options() -> str:
 
 
 def _commands() -> str:
-    """Returns a row for each command; those of one noun share one."""
+    """Return a table with one row per top-level command, listing its subcommands."""
     rows = []
     for name, command in _subcommands(typer.main.get_command(app)):
         nested = [f"`{each}`" for each, _ in _subcommands(command)]
@@ -167,8 +167,8 @@ def _subcommands(command: Any) -> Sequence[tuple[str, Any]]:
 
 
 def _metrics() -> str:
-    """Returns a row for each metric of a broker."""
-    context: Any = MagicMock()  # a broker that holds nothing
+    """Return a table of the broker's metrics."""
+    context: Any = MagicMock()  # an empty broker
     context.statistics.put_times = Times()
     rows = {
         family.name + {"counter": "_total", "info": "_info"}.get(family.type, ""): (
@@ -191,7 +191,7 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def _meanings(record: type) -> dict[str, str]:
-    """Returns what the docstring says of each attribute."""
+    """Return each attribute's description from the class docstring."""
     found: dict[str, str] = {}
     names: list[str] = []
     for line in (inspect.getdoc(record) or "").partition("Attributes:\n")[2].splitlines():
@@ -205,7 +205,7 @@ def _meanings(record: type) -> dict[str, str]:
 
 
 def _choices(record: type, name: str, meaning: str) -> str:
-    """Returns the few values that a field takes, unless its meaning names them."""
+    """Return a sentence listing a `Literal` field's values, unless `meaning` lists them."""
     kind = typing.get_type_hints(record)[name]
     choices = [f"`{each}`" for each in typing.get_args(kind)]
     if typing.get_origin(kind) is not typing.Literal or all(each in meaning for each in choices):
@@ -214,7 +214,7 @@ def _choices(record: type, name: str, meaning: str) -> str:
 
 
 def _allowed(record: object, field: dataclasses.Field[object], value: object) -> str:
-    """Returns the range that the record itself gives for what it refuses, if there is one."""
+    """Return a sentence with the field's valid range, parsed from its validation error."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         return ""
     for extreme in _EXTREMES:
@@ -240,7 +240,7 @@ def _shown(value: object, name: str) -> str:
 
 
 def _number(value: int, name: str) -> str:
-    """Returns a number as one writes it in the file: whole sizes with their unit."""
+    """Format a number as in the configuration file, with a unit for round sizes."""
     if "bytes" not in name:
         return str(value)
     for shift, unit in ((30, "GiB"), (20, "MiB"), (10, "KiB")):

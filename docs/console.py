@@ -1,4 +1,4 @@
-"""Makes the screenshots of docs/console.md: `make screenshots`. Needs Chromium."""
+"""Generator of the screenshots in docs/console.md. Run by `make screenshots`; needs Chromium."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.stuck import Stuck
 FOLDER: Final = Path(__file__).with_name("console")
 DESK: Final = {"viewport": {"width": 1120, "height": 700}}
 PHONE: Final = {"viewport": {"width": 360, "height": 1000}, "color_scheme": "dark"}
-# Where each is, and what stands there once the cluster has settled.
+# Screenshot name -> (URL path, text to wait for, browser window).
 PICTURES: Final = {
     "start": ("/", "keeps up", DESK),
     "group": ("/group?name=packing", "given to somebody else", DESK),
@@ -23,7 +23,7 @@ PICTURES: Final = {
 
 
 def main() -> None:
-    """Writes all pictures."""
+    """Write all screenshots."""
     FOLDER.mkdir(exist_ok=True)
     with (
         browser() as chromium,

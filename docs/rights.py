@@ -1,4 +1,4 @@
-"""Writes the table of rights in docs/security.md from what the handlers declare: `make docs`."""
+"""Generator of the permission tables in docs/security.md. Run by `make docs`."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ BEGIN, END = "<!-- rights: begin -->\n", "<!-- rights: end -->\n"
 
 
 def every_answer() -> dict[RequestCode, Answering]:
-    """Returns the methods that answer requests, by code."""
+    """Return the remoting request handlers by request code."""
     return {
         code: method for each in _classes() for method in answering(each) for code in method.codes
     }
 
 
 def every_call() -> dict[str, Called]:
-    """Returns the methods that answer calls of 5.x clients, by name."""
+    """Return the gRPC handlers by method name."""
     return {method.name: method for each in _classes() for method in called(each)}
 
 
 def table() -> str:
-    """Returns a row for each set of rights, with the requests and calls that need it."""
+    """Return a table of the requests and gRPC calls, grouped by required permissions."""
     answers = every_answer()
     rows: dict[str, tuple[list[str], list[str]]] = {}
     for code, answer in sorted(answers.items()):
@@ -55,7 +55,7 @@ def table() -> str:
 
 
 def nameserver_table() -> str:
-    """Returns the same for requests to nameservers."""
+    """Return a table of the nameserver requests, grouped by required permission."""
     rows: dict[str, list[str]] = {}
     for code, right in sorted(RIGHTS.items()):
         rows.setdefault(right.text, []).append(f"{RequestCode(code).name} ({code:d})")
@@ -69,7 +69,7 @@ def nameserver_table() -> str:
 
 
 def page() -> str:
-    """Returns docs/security.md with the table as it is now."""
+    """Return the text of docs/security.md with its tables regenerated."""
     before, _, rest = PAGE.read_text().partition(BEGIN)
     return before + BEGIN + table() + "\n" + nameserver_table() + END + rest.partition(END)[2]
 

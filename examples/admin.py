@@ -1,4 +1,4 @@
-"""Creates topics and groups, looks at them, and moves a group to another place."""
+"""Create a topic and a consumer group, look up messages, and reset offsets."""
 
 from dledger import Admin, ConsumeFrom, GroupConfig, Message, Producer
 

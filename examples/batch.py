@@ -1,4 +1,4 @@
-"""Sends messages that are stored next to each other, or not at all."""
+"""Send a batch that is stored atomically, at consecutive offsets."""
 
 from dledger import Message, Producer, PullConsumer
 

@@ -1,4 +1,4 @@
-"""Sends messages that are stored next to each other, or not at all, with asyncio."""
+"""Send a batch that is stored atomically, at consecutive offsets, with asyncio."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Has every consumer get every message. Each keeps its offsets in a local file."""
+"""Deliver every message to every consumer. Each consumer stores its offsets in a local file."""
 
 import tempfile
 

@@ -1,4 +1,4 @@
-"""Has every consumer get every message, with asyncio."""
+"""Deliver every message to every consumer, with asyncio."""
 
 import asyncio
 import tempfile

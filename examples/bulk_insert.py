@@ -1,4 +1,4 @@
-"""Writes messages into a database, many in one transaction."""
+"""Insert messages into a database, one batch per transaction."""
 
 import sqlite3
 
@@ -13,7 +13,7 @@ def main() -> None:
             producer.submit(Message(TOPIC, b"reading %d" % number))
 
     database = sqlite3.connect(":memory:")
-    # A message may come twice, after a crash say: its id tells.
+    # A message may be redelivered, for example after a crash, so deduplicate by message id.
     database.execute("CREATE TABLE readings (id TEXT PRIMARY KEY, text TEXT)")
     consumer = PushConsumer(
         "example-bulk-writer", subscriptions={TOPIC: "*"}, consume_from=ConsumeFrom.EARLIEST

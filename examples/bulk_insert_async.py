@@ -1,4 +1,4 @@
-"""Writes messages into a database, many in one transaction."""
+"""Insert messages into a database, one batch per transaction, with asyncio."""
 
 import asyncio
 import sqlite3
@@ -14,7 +14,7 @@ async def main() -> None:
             *(producer.send(Message(TOPIC, b"reading %d" % number)) for number in range(250))
         )
 
-    database = sqlite3.connect(":memory:")  # real ones have clients for asyncio
+    database = sqlite3.connect(":memory:")  # use an asyncio driver in production
     database.execute("CREATE TABLE readings (id TEXT PRIMARY KEY, text TEXT)")
     consumer = AsyncPushConsumer(
         "example-bulk-writer-async", subscriptions={TOPIC: "*"}, consume_from=ConsumeFrom.EARLIEST

@@ -1,4 +1,4 @@
-"""Delays messages, and takes one back before its time."""
+"""Send delayed messages, and recall one before it is due."""
 
 import time
 
@@ -10,7 +10,8 @@ TOPIC = "example-later"
 def main() -> None:
     began = time.time()
     with Producer("example") as producer:
-        # Seconds, or a timedelta. What is due earlier comes first in a queue.
+        # `delay` takes seconds or a timedelta. Within a queue, messages arrive in order of due
+        # time.
         producer.send(Message(TOPIC, b"in a second"), delay=1, queue=0)
         at = time.time() + 1.5
         producer.send(Message(TOPIC, b"half a second later"), deliver_at=at, queue=0)

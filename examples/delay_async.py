@@ -1,4 +1,4 @@
-"""Delays messages, and takes one back before its time, with asyncio."""
+"""Send delayed messages, and recall one before it is due, with asyncio."""
 
 import asyncio
 import datetime
@@ -11,7 +11,7 @@ TOPIC = "example-later-async"
 async def main() -> None:
     second = datetime.timedelta(seconds=1)
     async with AsyncProducer("example") as producer:
-        # What is due earlier comes first in a queue.
+        # Within a queue, messages arrive in order of due time.
         await producer.send(Message(TOPIC, b"in a second"), delay=second, queue=0)
         at = datetime.datetime.now(datetime.UTC) + 1.5 * second
         await producer.send(Message(TOPIC, b"half a second later"), deliver_at=at, queue=0)

@@ -1,4 +1,4 @@
-"""Reads only what is wanted: by tag, or by a condition on properties that the broker evaluates."""
+"""Filter messages on the broker, by tag or by a SQL condition on properties."""
 
 from dledger import ConsumeFrom, Message, Producer, PushConsumer, Sql
 

@@ -1,4 +1,4 @@
-"""Reads only what is wanted: by tag, or by a condition on properties, with asyncio."""
+"""Filter messages by tag or by a SQL condition on properties, with asyncio."""
 
 import asyncio
 

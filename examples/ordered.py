@@ -1,4 +1,4 @@
-"""Keeps the order of each key's messages, with several handler threads."""
+"""Consume each key's messages in order, with several handler threads."""
 
 from collections import defaultdict
 
@@ -20,7 +20,7 @@ def main() -> None:
         "example-orders-readers",
         subscriptions={TOPIC: "*"},
         consume_from=ConsumeFrom.EARLIEST,
-        ordered=True,  # one message of a queue at a time; a failure holds up its queue
+        ordered=True,  # one message per queue at a time; a failure blocks its queue
     )
 
     def handle(message: ReceivedMessage) -> None:

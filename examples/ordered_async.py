@@ -1,4 +1,4 @@
-"""Keeps the order of each key's messages, with several handlers at a time."""
+"""Consume each key's messages in order, with concurrent asyncio handlers."""
 
 import asyncio
 from collections import defaultdict
@@ -11,7 +11,7 @@ STEPS = ["created", "paid", "shipped"]
 
 async def main() -> None:
     async with AsyncProducer("example") as producer:
-        # Stored in the order of these calls, though none waits for the one before.
+        # Messages are stored in call order, even though the sends are concurrent.
         await asyncio.gather(
             *(
                 producer.send(Message(TOPIC, step.encode(), keys=[order]), shard_key=order)

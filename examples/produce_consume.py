@@ -1,4 +1,4 @@
-"""Sends messages and consumes them as a group. Needs DLEDGER_NAMESERVER=host:port."""
+"""Send messages and consume them in a consumer group. Needs DLEDGER_NAMESERVER=host:port."""
 
 from dledger import ConsumeFrom, Message, Producer, PushConsumer
 
@@ -9,7 +9,7 @@ def main() -> None:
     with Producer("example") as producer:
         for number in range(5):
             result = producer.send(Message(TOPIC, b"hello %d" % number, keys=[str(number)]))
-            assert result.queue.topic == TOPIC  # committed, on a majority's disks
+            assert result.queue.topic == TOPIC  # committed: on disk on a majority of replicas
 
     with PushConsumer(
         "example-hello-readers",
@@ -17,7 +17,7 @@ def main() -> None:
         consume_from=ConsumeFrom.EARLIEST,
     ) as consumer:
         bodies = []
-        for message in consumer:  # processed once the loop asks for the next one, or ends
+        for message in consumer:  # acknowledged at the next iteration or when the loop ends
             bodies.append(message.body.decode())
             if len(bodies) == 5:
                 break

@@ -1,4 +1,4 @@
-"""Sends messages and consumes them as a group, with asyncio."""
+"""Send messages and consume them in a consumer group, with asyncio."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ TOPIC = "example-hello-async"
 
 async def main() -> None:
     async with AsyncProducer("example") as producer:
-        # Batched under the hood: what is sent meanwhile travels together.
+        # Concurrent sends are batched automatically.
         await asyncio.gather(
             *(producer.send(Message(TOPIC, b"hello %d" % number)) for number in range(5))
         )
@@ -22,7 +22,7 @@ async def main() -> None:
     )
 
     async def handle(message: ReceivedMessage) -> None:
-        bodies.append(message.body.decode())  # an exception would bring it back later
+        bodies.append(message.body.decode())  # an exception would cause a redelivery
         if len(bodies) == 5:
             consumer.stop()
 

@@ -1,4 +1,4 @@
-"""Reads a queue from any place: an offset, a time, its ends; and keeps a place for the group."""
+"""Seek in a queue by offset, by time or to the beginning, and commit the group's offset."""
 
 import time
 
@@ -26,7 +26,7 @@ def main() -> None:
         print("since noon:", [m.body.decode() for m in consumer.pull(queue)])
         consumer.seek_to_begin(queue)
         print("the first:", [m.body.decode() for m in consumer.pull(queue, count_max=1)])
-        consumer.commit()  # the group goes on from here, in another process too
+        consumer.commit()  # the group resumes here, even in another process
         print("committed:", consumer.committed(queue))
 
 

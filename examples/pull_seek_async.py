@@ -1,4 +1,4 @@
-"""Reads a queue from any place: an offset, a time, its ends, with asyncio."""
+"""Seek in a queue by offset, by time or to the beginning, with asyncio."""
 
 import asyncio
 import datetime

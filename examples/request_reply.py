@@ -1,4 +1,4 @@
-"""Asks a question by message and waits for the answer."""
+"""Send a request message and wait for the reply."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""Asks a question by message and waits for the answer, with asyncio."""
+"""Send a request message and wait for the reply, with asyncio."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Lets failed messages come again, gives one up, and gives it another chance later."""
+"""Redeliver a failed message, dead-letter another, and replay the dead letter."""
 
 from dledger import (
     Admin,
@@ -25,7 +25,7 @@ def main() -> None:
 
     def handle(message: ReceivedMessage) -> None:
         if message.body == b"fails once" and not message.reconsume_times:
-            message.nack(delay=1, reason="not yet")  # an exception does as well: after 10 s, 30 s …
+            message.nack(delay=1, reason="not yet")  # or raise: redelivery after 10 s, 30 s …
         elif message.body == b"broken" and not repaired:
             message.nack(dead_letter=True, reason="no address")
         else:

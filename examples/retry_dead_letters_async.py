@@ -1,4 +1,4 @@
-"""Lets failed messages come again, gives one up, and gives it another chance later; asyncio."""
+"""Redeliver a failed message, dead-letter another, and replay the dead letter, with asyncio."""
 
 import asyncio
 

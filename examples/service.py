@@ -1,4 +1,4 @@
-"""A service that runs until SIGTERM, and then ends what it has begun."""
+"""A service that runs until SIGTERM and then shuts down gracefully."""
 
 import os
 import signal
@@ -10,7 +10,7 @@ ORDERS, BILLS = "example-service-orders", "example-service-bills"
 
 def main() -> None:
     app = Application()
-    producer = app.use(Producer("example"))  # open for as long as handlers run
+    producer = app.use(Producer("example"))  # stays open while handlers run
 
     def bill(message: ReceivedMessage) -> None:
         producer.send(Message(BILLS, b"bill for " + message.body))

@@ -1,4 +1,4 @@
-"""A service that runs until SIGTERM, and then ends what it has begun."""
+"""An asyncio service that runs until SIGTERM and then shuts down gracefully."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ ORDERS, BILLS = "example-service-orders-async", "example-service-bills-async"
 
 async def main() -> None:
     app = AsyncApplication()
-    producer = app.use(AsyncProducer("example"))  # open for as long as handlers run
+    producer = app.use(AsyncProducer("example"))  # stays open while handlers run
 
     async def bill(message: ReceivedMessage) -> None:
         await producer.send(Message(BILLS, b"bill for " + message.body))

@@ -1,4 +1,4 @@
-"""Receives messages one by one: each is acknowledged, given back, or comes again by itself."""
+"""Receive messages and acknowledge or release each one. Unacked messages are redelivered."""
 
 from dledger import Admin, Message, Producer, SimpleConsumer
 
@@ -13,10 +13,10 @@ def main() -> None:
             producer.send(Message(TOPIC, name.encode()))
 
     with SimpleConsumer("example-workers", subscriptions={TOPIC: "*"}) as consumer:
-        # For a minute nobody else of the group gets what is received here.
+        # Received messages are invisible to the rest of the consumer group for a minute.
         for message in consumer.receive(3, invisible_s=60):
             if message.body == b"crash":
-                consumer.change_invisible_duration(message, 0)  # not ours: back at once
+                consumer.change_invisible_duration(message, 0)  # redeliver immediately
             else:
                 consumer.ack(message)
                 print("done:", message.body.decode())

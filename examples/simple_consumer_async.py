@@ -1,4 +1,4 @@
-"""Receives messages one by one with asyncio: acknowledged, given back, or coming again."""
+"""Receive messages and acknowledge or release each one, with asyncio."""
 
 import asyncio
 
@@ -15,10 +15,10 @@ async def main() -> None:
             await producer.send(Message(TOPIC, name.encode()))
 
     async with AsyncSimpleConsumer("example-workers-async", subscriptions={TOPIC: "*"}) as consumer:
-        # For a minute nobody else of the group gets what is received here.
+        # Received messages are invisible to the rest of the consumer group for a minute.
         for message in await consumer.receive(3, invisible_s=60):
             if message.body == b"crash":
-                await consumer.change_invisible_duration(message, 0)  # not ours: back at once
+                await consumer.change_invisible_duration(message, 0)  # redeliver immediately
             else:
                 await consumer.ack(message)
                 print("done:", message.body.decode())

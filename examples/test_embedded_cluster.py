@@ -1,6 +1,6 @@
-"""Tests of an application against a real cluster inside the test process: `pytest` runs them.
+"""Application tests against a real cluster embedded in the test process. Run with `pytest`.
 
-The fixtures come with the package. Needs no nameserver: the cluster is the test's own.
+The fixtures ship with dledger. No external nameserver is needed.
 """
 
 import asyncio

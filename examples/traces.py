@@ -1,4 +1,4 @@
-"""One trace from a request to the handler of what it sent: pip install opentelemetry-sdk."""
+"""Trace a message from an HTTP request to its handler. Needs opentelemetry-sdk."""
 
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -11,10 +11,10 @@ TOPIC = "example-traces"
 
 
 def main() -> None:
-    spans = InMemorySpanExporter()  # yours sends them to a collector
+    spans = InMemorySpanExporter()  # in production, export to a collector
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))
-    opentelemetry.instrument(tracer_provider=provider)  # all clients that are made from now on
+    opentelemetry.instrument(tracer_provider=provider)  # applies to all clients created later
     tracer = provider.get_tracer("example")
 
     with Producer("example") as producer, tracer.start_as_current_span("POST /orders"):

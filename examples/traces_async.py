@@ -1,4 +1,4 @@
-"""One trace from a request to the handler of what it sent: pip install opentelemetry-sdk."""
+"""Trace a message from an HTTP request to its handler, with asyncio. Needs opentelemetry-sdk."""
 
 import asyncio
 
@@ -13,10 +13,10 @@ TOPIC = "example-traces-async"
 
 
 async def main() -> None:
-    spans = InMemorySpanExporter()  # yours sends them to a collector
+    spans = InMemorySpanExporter()  # in production, export to a collector
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))
-    traces = OpenTelemetry(tracer_provider=provider)  # for single clients
+    traces = OpenTelemetry(tracer_provider=provider)  # hooks for individual clients
     tracer = provider.get_tracer("example")
 
     async with AsyncProducer("example", hooks=[traces.sending]) as producer:

@@ -1,4 +1,4 @@
-"""Sends messages that consumers see only if a local transaction succeeds."""
+"""Send messages that consumers see only if a local transaction succeeds."""
 
 from dledger import (
     ConsumeFrom,
@@ -15,7 +15,7 @@ BOOKED: set[str] = set()  # stands for the application's database
 
 
 def book(message: Message, half: SendResult) -> TransactionState:
-    """The local transaction. The half message is stored already, and nobody sees it."""
+    """Run the local transaction. The half message is stored but invisible to consumers."""
     if message.body == b"too expensive":
         return TransactionState.ROLLBACK
     BOOKED.add(half.message_id)
@@ -23,7 +23,7 @@ def book(message: Message, half: SendResult) -> TransactionState:
 
 
 def check(message: ReceivedMessage) -> TransactionState:
-    """Asked by the broker when it was not told, after a crash of ours, say."""
+    """Resolve a transaction whose outcome the broker missed, for example after a crash."""
     return TransactionState.COMMIT if message.message_id in BOOKED else TransactionState.UNKNOWN
 
 

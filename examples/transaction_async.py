@@ -1,4 +1,4 @@
-"""Sends messages that consumers see only if a local transaction succeeds, with asyncio."""
+"""Send messages that consumers see only if a local transaction succeeds, with asyncio."""
 
 import asyncio
 
@@ -17,7 +17,7 @@ BOOKED: set[str] = set()  # stands for the application's database
 
 
 async def book(message: Message, half: SendResult) -> TransactionState:
-    """The local transaction. The half message is stored already, and nobody sees it."""
+    """Run the local transaction. The half message is stored but invisible to consumers."""
     if message.body == b"too expensive":
         return TransactionState.ROLLBACK
     BOOKED.add(half.message_id)
@@ -25,7 +25,7 @@ async def book(message: Message, half: SendResult) -> TransactionState:
 
 
 async def check(message: ReceivedMessage) -> TransactionState:
-    """Asked by the broker when it was not told, after a crash of ours, say."""
+    """Resolve a transaction whose outcome the broker missed, for example after a crash."""
     return TransactionState.COMMIT if message.message_id in BOOKED else TransactionState.UNKNOWN
 
 

@@ -1,5 +1,5 @@
-"""Cases on RocketMQ's official clients, unchanged, against a cluster of ours: `make interop`.
+"""Interoperability tests of RocketMQ's unmodified official clients against dledger.
 
-Not a part of the product: it needs a JDK, Maven, Go and Node (docs/rocketmq.md says which),
-and fetches the clients from their registries.
+Run them with `make interop`. They are not part of the product. They need a JDK, Maven, Go and Node
+(see docs/rocketmq.md for versions) and download the clients from their registries.
 """

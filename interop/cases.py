@@ -1,17 +1,17 @@
-"""What is tried with every client, and what is said about it: pure values."""
+"""Test cases for each kind of client, and their result types. No I/O."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Final, Literal
 
-# What a program is: a client of either protocol, what the tools that watch a cluster use, one
-# that shows who is let in, or who may do what, or one on a product that is built on RocketMQ.
+# Kind of test program: a remoting or gRPC client, a monitoring tool's admin client, an
+# authentication test ("guest"), an authorization test ("team"), or a product built on RocketMQ.
 Family = Literal["remoting", "grpc", "admin", "guest", "team", "product"]
 
 VERDICTS: Final = ("yes", "no", "absent")
 
-# Case and what the table calls it, in the table's order.
+# Case name -> title in the table, in table order.
 REMOTING_CASES: Final[dict[str, str]] = {
     "send-sync": "Send, waiting for the answer",
     "send-async": "Send with a callback",
@@ -57,7 +57,7 @@ ADMIN_CASES: Final[dict[str, str]] = {
     "dashboard-consumer": "Dashboard: consumers and producers",
     "dashboard-message": "Dashboard: messages and who consumed them",
 }
-# Of guests: what they may do by their key, and whom a port lets in or is trusted by.
+# Authentication cases: first by access key, then by TLS certificate.
 KEY_CASES: Final[dict[str, str]] = {
     "not-asked": "No TLS, no key, nobody asks",
     "right-key": "Right key",
@@ -73,7 +73,8 @@ DOOR_CASES: Final[dict[str, str]] = {
     "expired": "An expired one",
     "host": "One for another host",
 }
-# With a topic and a group of one team, as itself, as another team, and as a user who only reads.
+# Operations on one team's topic and consumer group. Each is run as that team, as another team and
+# as a read-only user.
 TEAM_CASES: Final[dict[str, str]] = {
     "send": "Send",
     "ordered": "Send in order",
@@ -99,7 +100,7 @@ PRODUCT_CASES: Final[dict[str, str]] = {
     "leader-transferred": "Leadership transferred",
     "leader-killed": "Leader killed",
 }
-# What somebody may do who has only Sub on a topic, in a group of his own.
+# Operations allowed with only Sub permission on the topic and the user's own consumer group.
 READING: Final = frozenset({"receive", "push", "broadcast", "pull", "by-key", "by-id", "count"})
 CASES: Final[dict[Family, dict[str, str]]] = {
     "remoting": REMOTING_CASES,
@@ -109,22 +110,22 @@ CASES: Final[dict[Family, dict[str, str]]] = {
     "team": TEAM_CASES,
     "product": PRODUCT_CASES,
 }
-# It disturbs all others, and comes last and alone.
+# This case disrupts the others, so it runs last and alone.
 KILLING: Final = "leader-killed"
-# Not a case of the table: the runner measures from what the program tells.
+# Not in the table: the runner measures downtime from the program's output.
 STANDSTILL: Final = "standstill"
-# Neither: the program sends and receives when the runner says so.
+# Not in the table: the program executes commands that the runner writes to its stdin.
 TOLD: Final = "told"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Verdict:
-    """What came of one case.
+    """The result of one case.
 
     Attributes:
-        verdict: One of `VERDICTS`; "absent" means that the client has no such thing. A guest was
-            let in ("yes") or not ("no"), whichever was right.
-        detail: What was seen, in a few words.
+        verdict: One of `VERDICTS`. "absent" means that the client lacks the feature. In
+            authentication cases, "yes" means accepted and "no" rejected, whichever was expected.
+        detail: Short description of the observed behaviour.
     """
 
     case: str
@@ -133,18 +134,20 @@ class Verdict:
 
     def __post_init__(self) -> None:
         if self.verdict not in VERDICTS:
-            raise ValueError(f"{self.case}: no such verdict: {self.verdict!r}")
+            raise ValueError(
+                f"{self.case}: invalid verdict {self.verdict!r}: expected one of {VERDICTS}"
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Observation:
-    """One send or one consumed message of a program that is watched.
+    """A send or a delivery reported by a test program.
 
     Attributes:
         kind: "sent", "failed" or "consumed".
-        began_ms: When its send began, by the wall clock.
-        ended_ms: When it was acknowledged, failed or consumed.
-        broker: Broker name of its queue, "" if unknown.
+        began_ms: Wall-clock time at which the send began.
+        ended_ms: Time at which the message was acknowledged, failed or was consumed.
+        broker: Broker name of the message's queue, or "" if unknown.
     """
 
     kind: str
@@ -155,14 +158,14 @@ class Observation:
 
 @dataclass(frozen=True, kw_only=True)
 class Standstill:
-    """How long a client stood still when a leader was killed.
+    """A client's downtime after a leader was killed.
 
     Attributes:
-        send_ms: From the kill to the first acknowledgement of a send begun after it.
-        consume_ms: From the kill to the first such message at the consumer; of the killed
-            leader's group.
-        failed: Sends that the client gave up, as the application saw it.
-        last_failure_ms: From the kill to the end of the last of them; 0 if there was none.
+        send_ms: Time from the kill to the first acknowledgement of a send begun after it.
+        consume_ms: Time from the kill to the first delivery of such a message from the affected
+            broker group.
+        failed: Number of send failures reported to the application.
+        last_failure_ms: Time from the kill to the last such failure, or 0 if there was none.
     """
 
     send_ms: int
@@ -174,16 +177,16 @@ class Standstill:
 def standstill(
     observations: list[Observation], killed_ms: int, broker: str, quiet_ms: int
 ) -> Standstill | None:
-    """Returns how long a client stood still; `None` as long as that is not over.
+    """Return a client's downtime, or `None` if the client has not recovered yet.
 
-    It is over when sends and deliveries go through again, in the group that lost its leader, and
-    no send has failed for `quiet_ms`. What was under way at the kill does not count.
+    The client has recovered when sends succeed, the affected broker group delivers messages, and no
+    send has failed for `quiet_ms`. Messages in flight at the kill do not count as recovery.
 
     Args:
-        observations: In the order of their end.
-        killed_ms: When the leader was dead.
-        broker: The group that lost its leader.
-        quiet_ms: How long no send may have failed.
+        observations: Sorted by end time.
+        killed_ms: Time of the kill.
+        broker: The broker group that lost its leader.
+        quiet_ms: Required period without a failed send.
     """
     after = [one for one in observations if one.began_ms >= killed_ms]
     sent = next((one for one in after if one.kind == "sent"), None)

@@ -1,4 +1,4 @@
-"""Runs official clients against clusters that ask for TLS and keys.
+"""Run official clients against clusters that require TLS and access keys.
 
 PYTHONPATH=. .venv/bin/python -m interop.guests --client grpc-go --client own --dry-run
 """
@@ -35,24 +35,24 @@ from interop.run import create_topics, say, whole
 from interop.session import Session
 
 ANSWER_S: Final = 90.0
-# How long a replica has to find the others.
+# Time allowed for a replica to rejoin its broker group.
 JOINS_S: Final = 10.0
-# How long a message is waited for by who should get one, and by who should not.
+# Receive timeouts for authorized and unauthorized clients.
 WELCOME_S: Final = 40
 UNWELCOME_S: Final = 8
 FEED_S: Final = 0.5
-# Followers hear of a change some milliseconds later, and a pull that waits is answered once more.
+# Followers apply a user change a few milliseconds later, and a pending pull gets one more response.
 KNOWN_S: Final = 2.0
-EXPIRED_DAYS: Final = -0.001  # certificates begin five minutes ago
+EXPIRED_DAYS: Final = -0.001  # certificates are valid from five minutes ago
 HOSTS: Final = ("127.0.0.1", "127.0.0.2", "localhost")
 WELCOME: Final = frozenset({"not-asked", "right-key", "tls"})
-# Whether a client minds is its own affair.
+# Verifying the server certificate is up to the client, so either outcome is accepted.
 CERTIFICATES: Final = frozenset({"authority", "expired", "host"})
 _HARNESS_ONLY: Final = ("DLEDGER_CREDENTIALS", "DLEDGER_TLS")
 
 
 class Authority:
-    """Signs what the servers show, good and bad; they read it again at each handshake."""
+    """A CA that issues valid and invalid server certificates, reloaded at each handshake."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
@@ -63,7 +63,7 @@ class Authority:
         self.show("tls", self.shown)
 
     def show(self, case: str, file: Path) -> None:
-        """Puts the certificate of a case in place of what a file holds."""
+        """Atomically replace `file` with the certificate for a case."""
         issued = make_certificate(
             self._other if case == "authority" else self._own,
             "server",
@@ -76,7 +76,7 @@ class Authority:
 
 
 class Caller:
-    """A guest at a cluster, while a message comes to its topic every now and then."""
+    """A running client program that executes commands against a cluster."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class Caller:
         self._session.__exit__(*exc)
 
     def ask(self, line: str, *, tries: int) -> tuple[bool, str]:
-        """Has it done; returns whether it worked, and what the program saw last."""
+        """Run a command with retries. Return whether it succeeded, and its result or last error."""
         why = ""
         for _ in range(tries):
             self._session.tell(line)
@@ -120,8 +120,8 @@ class Caller:
         return False, why
 
     def verdict(self, case: str, *, welcome: bool, receives: bool = True) -> Verdict:
-        """Has it send and receive."""
-        # A JVM that has just started on a busy machine may give up before it has loaded itself.
+        """Make the client send and receive, and return the verdict."""
+        # On a busy machine, a JVM may time out while it is still starting.
         tries = 5 if welcome else 3
         sent, why = self.ask("send", tries=tries)
         why = "" if sent else why
@@ -130,7 +130,7 @@ class Caller:
             came, why_not = self.ask(f"receive {limit_s}", tries=1)
             if came != sent:
                 why = f"only {'receives' if came else 'sends'}: {why or why_not}"
-                sent = not welcome  # never what ought to be
+                sent = not welcome  # a mismatch always fails the case
             elif not came:
                 why = f"{why}; receiving: {why_not}"
         return Verdict(case=case, verdict="yes" if sent else "no", detail=why)
@@ -139,7 +139,7 @@ class Caller:
 def environment_of(
     guest: Guest, authority: Authority | None, key: str = "", secret: str = "", **more: str
 ) -> list[str]:
-    """Returns what goes before a guest's command line to say whose it is and how it comes."""
+    """Return the `env` command prefix that sets a client's credentials and TLS options."""
     variables = {"TLS": "true" if authority else "false", **more}
     if authority is not None:
         variables |= {k: v.format(ca=authority.ca) for k, v in guest.trust.items()}
@@ -151,7 +151,7 @@ def environment_of(
 
 @contextmanager
 def feeding(nameserver: str, topics: list[str], body: bytes = b"fed") -> Iterator[None]:
-    """Sends a message to each topic twice a second, as the cluster's own user."""
+    """Send a message to each topic twice a second, as the cluster's internal user."""
     over = threading.Event()
 
     def feed() -> None:
@@ -183,11 +183,11 @@ def cluster_of(
     credentials: Path | None = None,
     **more: object,
 ) -> Iterator[LocalCluster]:
-    """Yields a cluster whose servers take TLS and users as said; this process gets in meanwhile."""
+    """Yield a cluster with the given TLS mode and credentials, and give this process access."""
     tls = {"mode": mode, "certificate": str(authority.shown), "ca": str(authority.ca)}
     settings: dict[str, object] = {"tls": tls, **more}
     environment = {f"DLEDGER_NAMESERVER__TLS__{key.upper()}": tls[key] for key in tls}
-    environment["DLEDGER_TLS"] = "unverified"  # whatever they show
+    environment["DLEDGER_TLS"] = "unverified"  # accept invalid server certificates too
     if credentials is not None:
         settings["access"] = {"credentials": str(credentials)}
         environment["DLEDGER_NAMESERVER__CREDENTIALS"] = str(credentials)
@@ -199,7 +199,7 @@ def cluster_of(
 
 
 def try_keys(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdict]]:
-    """Returns what comes of each guest's keys. Who can speaks TLS."""
+    """Run the access key cases for each client, over TLS if the client supports it."""
     found: dict[str, list[Verdict]] = {}
     credentials = scratch / "credentials.toml"
     write_credentials(credentials, make_credentials())
@@ -262,11 +262,11 @@ def _keys_of(
 
 
 def try_doors(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdict]]:
-    """Returns who gets in, and trusts whom, where only TLS is taken."""
+    """Run the certificate cases for each client against a TLS-only cluster."""
     found: dict[str, list[Verdict]] = {name: [] for name in (*guests, "metrics")}
     authority = Authority(scratch / "for-doors")
     port = free_port_base(1)
-    # Replicas would not find each other again while the certificate is bad: there is one.
+    # Use one replica, because replicas could not reconnect while the certificate is invalid.
     with cluster_of(
         scratch, "doors", "enforcing", authority, replicas=1, metrics_port=port
     ) as cluster:
@@ -288,7 +288,7 @@ def try_doors(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verd
 
 
 def scrape(port: int, authority: Authority, case: str) -> Verdict:
-    """Returns whether curl gets a broker's metrics."""
+    """Check whether curl can fetch a broker's metrics."""
     scheme = "http" if case == "plain" else "https"
     command = [
         "curl",
@@ -305,8 +305,8 @@ def scrape(port: int, authority: Authority, case: str) -> Verdict:
 
 
 def try_replica(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdict]]:
-    """Returns with which certificates a replica is taken by the others of its group."""
-    del guests  # it comes in their place
+    """Check with which certificates a replica can rejoin its broker group."""
+    del guests  # the replica is the client here
     found = []
     authority = Authority(scratch / "for-replicas")
     shown = authority.shown.with_name("guest.pem")
@@ -319,7 +319,7 @@ def try_replica(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Ve
             authority.show(case, shown)
             plain = 'raft = "disabled"\n' if case == "plain" else ""
             settings.write_text(text.replace("[tls]\n", f"[tls]\n{plain}"))
-            create_topics(cluster, [f"meanwhile-{case}"])  # what it has to hear from the others
+            create_topics(cluster, [f"meanwhile-{case}"])  # a change to catch up on
             cluster.start_one(guest.id)
             try:
                 cluster.wait(whole, JOINS_S)
@@ -332,7 +332,7 @@ def try_replica(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Ve
 
 
 def try_unasked(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Verdict]]:
-    """Returns whether clients that know nothing of all this work where nobody asks."""
+    """Check that clients without TLS or keys work on a cluster that requires neither."""
     found: dict[str, list[Verdict]] = {}
     spec = ClusterSpec(port_base=free_port_base(ClusterSpec().port_count))
     with LocalCluster(scratch / "unasked", spec) as cluster:
@@ -350,7 +350,7 @@ def try_unasked(guests: Mapping[str, Guest], scratch: Path) -> dict[str, list[Ve
 
 
 def is_right(name: str, verdict: Verdict) -> bool:
-    """Whether our side did what it should."""
+    """Return whether dledger accepted or rejected the client as expected."""
     is_theirs = name in GUESTS and name != "own"
     if verdict.verdict == "absent" or (is_theirs and verdict.case in CERTIFICATES):
         return True
@@ -366,7 +366,7 @@ ATTEMPTS: Final = {
 
 
 def main() -> int:
-    """Runs what was asked for; 1 if somebody was let in who should not be, or the other way."""
+    """Run the selected cases. Return 1 if a client was wrongly accepted or rejected."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--client", action="append", choices=sorted(GUESTS), help="default: all")
     parser.add_argument("--only", action="append", choices=ATTEMPTS, help="default: all")

@@ -1,7 +1,8 @@
-"""Our own client as one of the guests: does what it is told, as the official ones do.
+"""Test program that executes the runner's commands with the dledger client.
 
-Usage: python -m interop.own NAMESERVER PREFIX told; `DLEDGER_TLS_CA` and the like count. With
-`ASYNC=true` it is the asynchronous client.
+Usage: python -m interop.own NAMESERVER PREFIX told
+
+`DLEDGER_TLS_CA` and related variables apply. `ASYNC=true` selects the asyncio client.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ LATER_S: Final = 3600.0
 
 
 class Own:
-    """Clients of one user, by what they are for; each is started when it is first needed."""
+    """The dledger clients of one user, each started on first use."""
 
     def __init__(self, nameserver: str, prefix: str) -> None:
         self._topic = f"{prefix}-told"
@@ -40,7 +41,7 @@ class Own:
         self._checked: list[str] = []
 
     async def do(self, line: str) -> object:
-        """Does what a line says; returns what came of it, nothing if nothing did."""
+        """Execute a command line and return its result, which is empty if nothing arrived."""
         command, _, argument = line.partition(" ")
         known: dict[str, Callable[[str], Awaitable[object]]] = {
             "send": self._send, "ordered": self._send, "delayed": self._send,
@@ -181,17 +182,17 @@ class Own:
 
 
 async def settled(answer: Any) -> Any:
-    """Returns what a call of either client returns."""
+    """Return the result of a blocking or asyncio call, awaiting it if necessary."""
     return await answer if inspect.isawaitable(answer) else answer
 
 
 def bodies(messages: list[Any]) -> list[str]:
-    """Returns what messages say."""
+    """Return the decoded message bodies."""
     return [message.body.decode() for message in messages]
 
 
 async def main(nameserver: str, prefix: str) -> None:
-    """Does what lines say until the input ends; tells of each how it went."""
+    """Execute commands from stdin until EOF, and report the outcome of each."""
     own = Own(nameserver, prefix)
     while line := (await asyncio.to_thread(sys.stdin.readline)).strip():
         try:
@@ -203,10 +204,10 @@ async def main(nameserver: str, prefix: str) -> None:
 
 
 def say(event: str, **more: str) -> None:
-    """Prints a line of JSON."""
+    """Print an event as one line of JSON."""
     print(json.dumps({"event": event, **more}), flush=True)
 
 
 if __name__ == "__main__":
     asyncio.run(main(sys.argv[1], sys.argv[2]))
-    os._exit(0)  # what could not start has nothing to close
+    os._exit(0)  # exit without closing the clients

@@ -1,4 +1,4 @@
-"""The programs on the official clients: how each is built and started."""
+"""Build and run commands of the test programs that use the official clients."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from typing import Final
 from interop.cases import Family
 
 HERE: Final = Path(__file__).resolve().parent
-BUILD_TIMEOUT_S: Final = 3600.0  # C++ with all its parts on two busy cores
-# The official client brings its own grpcio and protobuf: they stay out of our environment.
+BUILD_TIMEOUT_S: Final = 3600.0  # enough for the C++ client and its dependencies on two busy cores
+# The official client needs its own grpcio and protobuf, so it gets a separate environment.
 _PYTHON_PATH: Final = f"PYTHONPATH={HERE / 'harness'}"
 _PYTHON_SETUP: Final = """
 test -e .venv || python3 -m venv .venv
@@ -28,17 +28,17 @@ class ProgramError(Exception):
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
-    """One official client of one version.
+    """A test program for one version of an official client.
 
     Attributes:
-        name: What the table and `--client` call it.
+        name: Name in the table and for `--client`.
         client: The library and its version.
-        tools: Commands that must be there.
-        build: Arguments of the build command.
-        directory: Where to build.
-        command: Returns the command line; gets a directory to write into.
-        family: Which cases it knows; what it is told: nameservers, or the brokers' gRPC ports.
-        is_exact: Of a product: it counts messages, so that none may count twice.
+        tools: Commands that must be installed.
+        build: The build command.
+        directory: Working directory of the build.
+        command: Returns the command line, given a scratch directory.
+        family: Determines the cases, and whether the program gets nameserver or gRPC addresses.
+        is_exact: The product counts messages, so a duplicate is a failure.
     """
 
     name: str
@@ -51,10 +51,10 @@ class Program:
     is_exact: bool = False
 
     def prepare(self) -> None:
-        """Builds the program.
+        """Build the program.
 
         Raises:
-            ProgramError: A tool is missing, or the build failed; its last lines are quoted.
+            ProgramError: A tool is missing, or the build failed. The message quotes the last lines.
         """
         for tool in self.tools:
             if shutil.which(tool) is None:
@@ -108,7 +108,7 @@ def _by_maven(name: str, client: str, directory: str, version: str) -> Program:
 
 
 def _product(name: str, client: str, *, server: str = "", is_exact: bool = False) -> Program:
-    """Returns a program on a product. It starts its server, if any, from the jars of that one."""
+    """Return the test program for a product. `server` names a module with its server's jars."""
     program = _by_maven(name, client, "products", name)
     main = f"interop.products.{name}.Main"
     builds = [f"mvn -q -B package -Dproduct={each}" for each in (name, server) if each]
@@ -167,7 +167,7 @@ def _grpc(
     build: tuple[str, ...],
     command: Callable[[Path], list[str]],
 ) -> Program:
-    """Returns a program on a client that speaks gRPC. These write logs into the user's home."""
+    """Return the test program for a gRPC client. These clients write logs under `HOME`."""
     return Program(
         name=f"grpc-{language}",
         client=client,
@@ -257,16 +257,16 @@ PROGRAMS: Final[dict[str, Program]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Guest:
-    """A client that wants to be let in by a cluster that asks for TLS and keys.
+    """A client tested against a cluster that requires TLS and access keys.
 
     Attributes:
-        program: Knows the case `told`.
-        note: What is said besides the library's name.
-        speaks_tls: Whether the client can.
-        trust: Variables that make it check certificates by the authorities in the file `{ca}`;
-            without any it checks none.
-        tries_keys: Not if it is here a second time, for its way of checking.
-        operations: What else it does when it is told to: cases of two teams.
+        program: A program that supports the case `told`.
+        note: Suffix for the library's name in tables.
+        speaks_tls: Whether the client supports TLS.
+        trust: Environment variables that enable certificate verification against the CA file
+            `{ca}`. Without them, the client does not verify certificates.
+        tries_keys: False for a second entry of a client that only tests certificate verification.
+        operations: The cases from `TEAM_CASES` that the program supports.
     """
 
     program: Program
@@ -318,7 +318,7 @@ _OWN_ASYNC: Final = replace(
     client="dledger (Python, asyncio)",
     command=lambda home: [*_OWN.command(home)[:1], "ASYNC=true", *_OWN.command(home)[1:]],
 )
-# Clients that are tried with the names of two teams.
+# Clients used in the authorization tests with two teams.
 TEAM_GUESTS: Final[dict[str, Guest]] = {
     "own": replace(GUESTS["own"], operations=_OWN_OPERATIONS),
     "own-async": replace(GUESTS["own"], program=_OWN_ASYNC, operations=_OWN_OPERATIONS),
@@ -327,7 +327,7 @@ TEAM_GUESTS: Final[dict[str, Guest]] = {
     "java-4.9.8": replace(GUESTS["java-4.9.8"], operations=_OPERATIONS),
     "java-5.3.3": replace(GUESTS["java-5.3.3"], operations=_OPERATIONS),
 }
-# Where guests knock, and who they are, in the order of the tables.
+# Name -> (port, client description), in table order.
 PORTS: Final = {
     **{
         name: (
@@ -339,7 +339,7 @@ PORTS: Final = {
     "metrics": ("Metrics", "curl"),
     "replica": ("Raft", "another replica"),
 }
-# What results are kept of.
+# Names under which results are recorded.
 NAMES: Final = (
     *PROGRAMS,
     *(f"guest-{name}" for name in PORTS),

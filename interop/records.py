@@ -1,4 +1,4 @@
-"""What was seen of each client, kept in build/ and told in the documentation."""
+"""Test results per client, stored in build/ and summarized in the documentation."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAGE: Final = HERE.parent / "docs" / "rocketmq.md"
 
 
 def load_results() -> dict[str, ClientRecord]:
-    """Returns what earlier runs recorded."""
+    """Return the results of earlier runs."""
     if not RESULTS.exists():
         return {}
     return msgspec.json.decode(RESULTS.read_bytes(), type=dict[str, ClientRecord])
@@ -39,7 +39,7 @@ def record(
     standstills: Mapping[str, list[Standstill]] | None = None,
     port: str = "",
 ) -> None:
-    """Records what was seen beside what is recorded, in build/, and its summary in the docs."""
+    """Merge a client's results into build/ and update the summary in the documentation."""
     records = load_results()
     today = datetime.datetime.now(tz=datetime.UTC).date().isoformat()
     entry = records.setdefault(

@@ -1,6 +1,6 @@
-"""Runs cases on official clients against a cluster of three replicas.
+"""Run cases on official clients against a cluster of three replicas.
 
-What was seen goes to build/interop/results.md, a summary into docs/rocketmq.md.
+Results go to build/interop/results.md, and a summary to docs/rocketmq.md.
 
 PYTHONPATH=. .venv/bin/python -m interop.run --client go --client node
 PYTHONPATH=. .venv/bin/python -m interop.run --client grpc-go --case simple --dry-run
@@ -46,17 +46,17 @@ from interop.tally import Tally
 
 CASES_TIMEOUT_S: Final = 240.0
 KILLING_TIMEOUT_S: Final = 300.0
-# Official clients look at the route every 30 s; this is a little more than twice that.
+# Official clients refresh routes every 30 s. Allow a little more than two refreshes.
 STANDSTILL_TIMEOUT_S: Final = 75.0
 QUIET_MS: Final = 3_000
 WARM_UP_S: Final = 4.0
-SETTLE_TIMEOUT_S: Final = 120.0  # of a busy machine
-# How often the leader changes under a product, and how long it may stand still.
+SETTLE_TIMEOUT_S: Final = 120.0  # allows for a busy machine
+# Leader changes per product case, and the longest time allowed without progress.
 CHANGES: Final = 2
 SILENCE_S: Final = 180.0
 REPEATS_S: Final = 5.0
 SET_MESSAGE_REQUEST_MODE: Final = 401
-# Groups that a case needs to be otherwise than new ones are.
+# Cases that need non-default consumer group settings.
 GROUPS: Final = {
     "fifo": GroupConfig(name="", consume_message_orderly=True),
     "retry-dlq": GroupConfig(name="", retry_max=2),
@@ -66,7 +66,7 @@ GROUPS: Final = {
 def create_topics(
     cluster: LocalCluster, names: list[str], groups: Sequence[GroupConfig] = ()
 ) -> None:
-    """Creates topics of four queues in each broker group, and consumer groups."""
+    """Create topics, with four queues per broker group, and consumer groups."""
 
     async def run() -> None:
         async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
@@ -79,7 +79,7 @@ def create_topics(
 
 
 async def dead_letters(nameserver: str, group: str, timeout_s: float) -> list[str]:
-    """Returns the bodies of a consumer group's dead letters, once there are any."""
+    """Wait until a consumer group has dead letters and return their bodies."""
     deadline = time.monotonic() + timeout_s
     async with AsyncAdmin(nameserver=nameserver) as admin:
         letters = admin.dead_letters()
@@ -95,7 +95,7 @@ async def dead_letters(nameserver: str, group: str, timeout_s: float) -> list[st
 
 
 def whole(status: ClusterStatus) -> bool:
-    """Whether every replica is there and has applied what its leader committed."""
+    """Return whether every replica responds and has caught up with its leader."""
     return status.is_serving and all(
         len({(replica.answers, replica.applied_index) for replica in group.replicas}) == 1
         for group in status.groups
@@ -103,13 +103,13 @@ def whole(status: ClusterStatus) -> bool:
 
 
 def say(program: Program, verdict: Verdict) -> None:
-    """Prints a verdict."""
+    """Print a verdict."""
     line = f"{program.name:12} {verdict.case:18} {verdict.verdict:7} {verdict.detail}"
     print(line, flush=True)
 
 
 class Runner:
-    """Runs programs on one cluster."""
+    """A runner of test programs against one cluster."""
 
     def __init__(
         self,
@@ -119,13 +119,13 @@ class Runner:
         environment: Sequence[str] = (),
         names_begin: str = "",
     ) -> None:
-        """Takes a cluster, and as whom the programs come there.
+        """Initialize the runner.
 
         Args:
-            cluster: It runs.
-            scratch: For what programs write.
-            environment: What goes before a program's command line to say so.
-            names_begin: How the names of their topics and groups begin.
+            cluster: A running cluster.
+            scratch: Directory for the programs' files.
+            environment: Command prefix that sets the programs' credentials and TLS options.
+            names_begin: Prefix of the programs' topic and group names.
         """
         self._cluster = cluster
         self._scratch = scratch
@@ -134,7 +134,7 @@ class Runner:
         self._number = 0
 
     def verdicts(self, program: Program, cases: list[str]) -> list[Verdict]:
-        """Returns what came of each case: the disturbing one last and alone."""
+        """Run the cases and return their verdicts. The leader kill runs last and alone."""
         if program.family == "product":
             return [self._changes(program, case) for case in cases]
         calm = [case for case in cases if case != KILLING]
@@ -147,7 +147,7 @@ class Runner:
         return found
 
     def standstill(self, program: Program) -> Standstill | None:
-        """Kills a leader while a program sends and consumes; returns how long that stood still."""
+        """Kill a leader while a program sends and consumes, and return the program's downtime."""
         prefix = self._prefix(program)
         create_topics(self._cluster, [f"{prefix}-{STANDSTILL}"])
         self._cluster.wait(whole, SETTLE_TIMEOUT_S)
@@ -174,7 +174,7 @@ class Runner:
         return result
 
     def _changes(self, program: Program, case: str) -> Verdict:
-        """Changes the leader while a product works; returns whether nothing was lost."""
+        """Change the leader while a product runs, and check that no message is lost."""
         prefix = self._prefix(program)
         create_topics(self._cluster, [f"{prefix}-{case}"])
         tally = Tally()
@@ -195,7 +195,7 @@ class Runner:
 
     @staticmethod
     def _follow(session: Session, tally: Tally, condition: Callable[[], bool]) -> bool:
-        """Waits as long as messages come, however slowly; returns whether the condition holds."""
+        """Wait for `condition` as long as messages keep arriving, and return whether it holds."""
         arrived = -1
         while arrived < tally.arrived:
             arrived = tally.arrived
@@ -275,7 +275,7 @@ class Runner:
         client = RemotingClient(tls=client_tls(None), credentials=client_credentials())
         try:
             for broker in self._cluster.layout.groups:
-                # Any replica hands it to the leader.
+                # Any replica forwards the request to the leader.
                 address = broker.replicas[0].address
                 answer = await client.request(address, SET_MESSAGE_REQUEST_MODE, None, body)
                 if answer.code != ResponseCode.SUCCESS:
@@ -301,7 +301,7 @@ class Runner:
 
 
 def observed(record: Mapping[str, Any]) -> Observation | None:
-    """Returns what a line of a watched program says, or `None` if it is another line."""
+    """Parse a program's output record, or return `None` if it is not a send or a delivery."""
     kind = record.get("event")
     if kind not in ("sent", "failed", "consumed"):
         return None
@@ -314,7 +314,7 @@ def observed(record: Mapping[str, Any]) -> Observation | None:
 
 
 def parse_arguments() -> argparse.Namespace:
-    """Returns the command line's options."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--client", action="append", choices=sorted(PROGRAMS), help="default: all")
     cases = sorted({case for program in PROGRAMS.values() for case in CASES[program.family]})
@@ -327,7 +327,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Runs what was asked for; 1 if anything did not work."""
+    """Run the selected cases. Return 1 if any failed."""
     options = parse_arguments()
     names: list[str] = options.client or list(PROGRAMS)
     failed = False

@@ -1,4 +1,4 @@
-"""One run of a program: its lines, and answers to what it asks for."""
+"""A test program's subprocess, controlled through stdin and stdout."""
 
 from __future__ import annotations
 
@@ -18,15 +18,10 @@ _END_S = 15.0
 
 
 class Session:
-    """A running program. Its standard error goes to a file, for reading when a case fails."""
+    """A running test program. Its stderr goes to a log file for debugging failed cases."""
 
     def __init__(self, command: list[str], log: Path) -> None:
-        """Starts it.
-
-        Args:
-            command: The command line.
-            log: Where its standard error goes.
-        """
+        """Start `command`, appending its stderr to `log`."""
         self._lines: queue.Queue[str | None] = queue.Queue()
         with log.open("ab") as errors:
             self._process = subprocess.Popen(
@@ -43,7 +38,7 @@ class Session:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        """Ends it: first by the end of its input, then by force."""
+        """Close the program's stdin, and kill the program if it does not exit in time."""
         self.close_input()
         try:
             self._process.wait(_END_S)
@@ -55,20 +50,20 @@ class Session:
             self._process.stdout.close()
 
     def close_input(self) -> None:
-        """Closes its standard input: a program that runs until told otherwise ends."""
+        """Close the program's stdin, which makes a command-driven program exit."""
         if self._process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
                 self._process.stdin.close()
 
     def tell(self, line: str) -> None:
-        """Writes a line to its standard input."""
+        """Write a line to the program's stdin."""
         if self._process.stdin is not None:
             with contextlib.suppress(BrokenPipeError):
                 self._process.stdin.write(f"{line}\n")
                 self._process.stdin.flush()
 
     def records(self, timeout_s: float) -> Iterator[dict[str, Any]]:
-        """Yields its JSON lines until it ends or the time is over. Other lines are skipped."""
+        """Yield the program's JSON records until it exits or time runs out. Skip other lines."""
         deadline = time.monotonic() + timeout_s
         while (left := deadline - time.monotonic()) > 0:
             try:

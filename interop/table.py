@@ -1,4 +1,4 @@
-"""Tables of what was run, and their summary in the documentation: pure but for `rewrite`."""
+"""Markdown tables of test results. No I/O except in `rewrite`."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ TABLES: Final[dict[str, Family]] = {
     "What rocketmq-exporter and the dashboard ask": "admin",
     "Products that are built on RocketMQ, while leaders change": "product",
 }
-SUMMARY: Final = "clients"  # its marker in docs/rocketmq.md
+SUMMARY: Final = "clients"  # marker of the client table in docs/rocketmq.md
 SUMMARY_HEAD: Final = [
     "| Client | Cases that pass | Not in its API | Run on |",
     "|---|---|---|---|",
 ]
-PRODUCTS: Final = "products"  # the marker of their table there
+PRODUCTS: Final = "products"  # marker of the product table
 _WORDS: Final = {"yes": "yes", "no": "**no**", "absent": "not in that client"}
 _TEAM_WORDS: Final = {"yes": "yes", "no": "**no**"}
 _GUEST_WORDS: Final = {"yes": "works", "no": "refused", "absent": "not in that client"}
 
 
 class ClientRecord(msgspec.Struct, kw_only=True):
-    """What was seen of one client, the last time each case was run.
+    """A client's latest result for each case.
 
     Attributes:
         client: Library and version.
-        date: Of the last run, ISO.
-        verdicts: By case.
-        standstills: By number of broker groups.
-        family: What it speaks; there is a table for each.
-        port: Of a guest: where it wants in.
+        date: ISO date of the last run.
+        verdicts: Verdicts by case.
+        standstills: Downtime measurements by number of broker groups.
+        family: Kind of program. Each family has its own table.
+        port: The port that an authentication test connects to.
     """
 
     client: str
@@ -58,7 +58,7 @@ class ClientRecord(msgspec.Struct, kw_only=True):
 
 
 def compatibility_table(records: Mapping[str, ClientRecord], family: Family = "remoting") -> str:
-    """Returns clients and capabilities as a Markdown table. What was not run says so."""
+    """Return a Markdown table of cases by client, marking the cases that were not run."""
     names = [name for name, record in records.items() if record.family == family]
     if not names:
         return "Not run yet."
@@ -86,7 +86,7 @@ def compatibility_table(records: Mapping[str, ClientRecord], family: Family = "r
 
 
 def standstill_table(records: Mapping[str, ClientRecord]) -> str:
-    """Returns how long each client stood still, as a Markdown table: median and longest."""
+    """Return a Markdown table of each client's median and maximum downtime."""
     lines = [
         markdown_row(
             [
@@ -121,7 +121,7 @@ def standstill_table(records: Mapping[str, ClientRecord]) -> str:
 
 
 def guest_table(records: Mapping[str, ClientRecord], cases: Mapping[str, str]) -> str:
-    """Returns who was let in, as a Markdown table with a line for each client."""
+    """Return a Markdown table of authentication results, with one row per client."""
     lines = [
         markdown_row(["Port", "Client", *cases.values()]),
         markdown_row(["---"] * (len(cases) + 2)),
@@ -135,7 +135,7 @@ def guest_table(records: Mapping[str, ClientRecord], cases: Mapping[str, str]) -
 
 
 def team_table(records: Mapping[str, ClientRecord]) -> str:
-    """Returns whether only those can do something who may, as a Markdown table."""
+    """Return a Markdown table of authorization results."""
     clients = [record for record in records.values() if record.family == "team"]
     head = ["", "Another team", "Who only reads", *(one.client for one in clients)]
     lines = [markdown_row(head), markdown_row(["---"] * len(head))]
@@ -151,7 +151,7 @@ def team_table(records: Mapping[str, ClientRecord]) -> str:
 
 
 def results_page(records: Mapping[str, ClientRecord]) -> str:
-    """Returns everything that was seen, as a Markdown page."""
+    """Return all results as a Markdown page."""
     parts = {title: compatibility_table(records, family) for title, family in TABLES.items()}
     parts |= {
         "Standing still when a leader is killed": standstill_table(records),
@@ -163,10 +163,10 @@ def results_page(records: Mapping[str, ClientRecord]) -> str:
 
 
 def summary_table(records: Mapping[str, ClientRecord], page: str) -> str:
-    """Returns a row for each client, as a Markdown table.
+    """Return a Markdown table with one summary row per client.
 
     Args:
-        page: What the table is in. A client of which some cases were not run keeps its row there.
+        page: The page that contains the table. A client with incomplete results keeps its old row.
     """
     rows = _rows(page, SUMMARY)
     for record in records.values():
@@ -183,10 +183,10 @@ def summary_table(records: Mapping[str, ClientRecord], page: str) -> str:
 
 
 def product_table(records: Mapping[str, ClientRecord], page: str) -> str:
-    """Returns what came of each product while leaders changed, as a Markdown table.
+    """Return a Markdown table of each product's results under leader changes.
 
     Args:
-        page: What the table is in. A product of which some cases were not run keeps its row there.
+        page: The page that contains the table. A product with incomplete results keeps its old row.
     """
     rows = _rows(page, PRODUCTS)
     for record in records.values():
@@ -200,16 +200,16 @@ def product_table(records: Mapping[str, ClientRecord], page: str) -> str:
 
 
 def _rows(page: str, marker: str) -> dict[str, str]:
-    """Returns the rows of a page's table by their first cell."""
+    """Return the rows of a page's table, keyed by their first cell."""
     between = page.partition(f"<!-- {marker}: begin -->")[2].partition("<!--")[0]
     return {line.split(" | ")[0]: line for line in between.splitlines()[3:]}
 
 
 def replace_between(text: str, marker: str, content: str) -> str:
-    """Returns a page with what stands between two markers replaced.
+    """Return `text` with the content between a pair of markers replaced.
 
     Raises:
-        ValueError: The page does not hold both markers, once each and in order.
+        ValueError: The markers do not occur exactly once each and in order.
     """
     begin, end = f"<!-- {marker}: begin -->", f"<!-- {marker}: end -->"
     if text.count(begin) != 1 or text.count(end) != 1 or text.index(begin) > text.index(end):
@@ -220,10 +220,10 @@ def replace_between(text: str, marker: str, content: str) -> str:
 
 
 def rewrite(page: Path, contents: Mapping[str, str]) -> None:
-    """Brings a page up to date: what stands between the markers of each name.
+    """Replace the content between each named pair of markers in a file.
 
     Raises:
-        ValueError: A marker is missing. The page is as it was.
+        ValueError: A marker is missing. The file is unchanged.
     """
     text = page.read_text(encoding="utf-8")
     for marker, content in contents.items():
@@ -232,7 +232,7 @@ def rewrite(page: Path, contents: Mapping[str, str]) -> None:
 
 
 def markdown_row(cells: Sequence[str]) -> str:
-    """Returns a row of a Markdown table."""
+    """Return a row of a Markdown table."""
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 

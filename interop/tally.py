@@ -1,4 +1,4 @@
-"""Whether a program lost, repeated or stopped something while leaders changed: pure values."""
+"""Detection of lost messages, duplicates and stalls during leader changes. No I/O."""
 
 from __future__ import annotations
 
@@ -8,24 +8,23 @@ from typing import Any, Final
 
 from interop.cases import Verdict
 
-# So many messages after a change of leader show that the program has gone on.
+# Messages that must arrive after a leader change to show that the program has recovered.
 GOING_ON: Final = 50
 
 
 class Tally:
-    """What a program sent, and what it got.
+    """Counts of the messages that a program sent and received.
 
     Attributes:
-        acknowledged: How often each text was sent and acknowledged.
-        came: How often each text was consumed or, by a program that counts, what its count is.
-        arrived: How many acknowledged messages have come.
-        failed: Sends that the client gave up.
-        is_stopped: The program sends no more.
-        changes: How often the leader changed.
+        acknowledged: Number of acknowledged sends per body.
+        came: Number of deliveries per body, or the count reported by a counting program.
+        arrived: Number of acknowledged messages that were delivered.
+        failed: Number of failed sends.
+        is_stopped: The program has stopped sending.
+        changes: Number of leader changes.
     """
 
     def __init__(self) -> None:
-        """Begins with nothing."""
         self.acknowledged: Counter[str] = Counter()
         self.came: Counter[str] = Counter()
         self.failed = 0
@@ -35,7 +34,7 @@ class Tally:
         self._goal = GOING_ON
 
     def follow(self, records: Iterable[Mapping[str, Any]], condition: Callable[[], bool]) -> bool:
-        """Notes lines of the program until a condition holds; returns whether it does."""
+        """Process the program's records until `condition` holds, and return whether it does."""
         for record in records:
             self.take(record)
             if condition():
@@ -43,7 +42,7 @@ class Tally:
         return False
 
     def take(self, record: Mapping[str, Any]) -> None:
-        """Notes a line of the program."""
+        """Update the counts from one record of the program."""
         text = record.get("text", "")
         before = min(self.came[text], self.acknowledged[text])
         match record.get("event"):
@@ -60,36 +59,36 @@ class Tally:
         self.arrived += min(self.came[text], self.acknowledged[text]) - before
 
     def changed(self) -> None:
-        """Notes that another replica leads from now on."""
+        """Record a leader change."""
         self.changes += 1
         self._goal = self.acknowledged.total() + GOING_ON
 
     @property
     def goes_on(self) -> bool:
-        """Whether messages that were sent after the last change have come."""
+        """Whether messages sent after the last leader change have arrived."""
         return self.arrived >= self._goal
 
     @property
     def is_complete(self) -> bool:
-        """Whether all has been sent and has come."""
+        """Whether sending has stopped and every acknowledged message has arrived."""
         return self.is_stopped and not self.missing
 
     @property
     def missing(self) -> int:
-        """How many acknowledged messages have not come."""
+        """The number of acknowledged messages that have not arrived."""
         return self.acknowledged.total() - self.arrived
 
     @property
     def repeated(self) -> int:
-        """How many came once more than they were acknowledged."""
+        """The number of deliveries in excess of acknowledged sends."""
         return (self.came - self.acknowledged).total()
 
     def verdict(self, case: str, *, goes_on: bool, is_exact: bool) -> Verdict:
-        """Returns what is said of the program.
+        """Return the verdict for the program.
 
         Args:
-            goes_on: It did, after each change.
-            is_exact: It counts: a count that is too high is as wrong as one that is too low.
+            goes_on: The program recovered after every leader change.
+            is_exact: The program counts messages, so a duplicate is a failure.
         """
         is_right = goes_on and self.is_complete and not (is_exact and self.repeated)
         came = f"{self.missing} missing" if self.missing else "all came"

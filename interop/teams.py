@@ -1,10 +1,10 @@
-"""Two teams and a user who only reads, with official clients and ours.
+"""Test authorization with two teams and a read-only user, on official and dledger clients.
 
 PYTHONPATH=. .venv/bin/python -m interop.teams --client grpc-python --client own --dry-run
 
-Each client does everything it can with a topic of the team `bills`: as that team, as the team
-`orders`, and as `audit`, who may read both. And it runs its own cases with the names and the rights
-of `orders`.
+Each client runs every operation it supports on a topic of the team `bills`: as `bills`, as the team
+`orders`, and as `audit`, which may read both teams' topics. Each client also runs its regular cases
+with the names and permissions of `orders`.
 """
 
 from __future__ import annotations
@@ -41,25 +41,25 @@ from interop.records import record
 from interop.run import Runner, create_topics, say
 
 OWNER, OTHER, READER = "bills", "orders", "audit"
-# What applications of a team need; who only reads has a group of his own.
+# Permissions that a team's applications need. The read-only user has separate consumer groups.
 RIGHTS: Final = {
     team: {f"Topic:{team}*": ("Pub", "Sub"), f"Group:{team}*": ("Sub",)} for team in (OWNER, OTHER)
 } | {READER: {f"Topic:{OWNER}*": ("Sub",), f"Topic:{OTHER}*": ("Sub",), "Group:audit*": ("Sub",)}}
 BODY: Final = "what only bills may read"
 KEY: Final = "bill-1"
-# Questions about transactions come soon, and do not end.
+# Transaction check-backs start early and continue for the whole run.
 QUESTIONS: Final = {"immunity_s": 1, "check_interval_s": 2, "check_max": 10_000}
-# How long a message is waited for by who should get one, and by who should not.
+# Receive timeouts for authorized and unauthorized users.
 WELCOME_S: Final = 40
 UNWELCOME_S: Final = 8
 STORED_S: Final = 20.0
-TRIES: Final = 3  # a JVM that has just started on a busy machine may give up early
+TRIES: Final = 3  # on a busy machine, a JVM may time out while it is still starting
 WRITING: Final = frozenset({"send", "ordered", "delayed", "batch", "oneway", "transaction"})
 WAITING: Final = frozenset({"asked", "receive", "push", "broadcast"})
 
 
 class Outcome(NamedTuple):
-    """What came of one operation."""
+    """The result of one operation."""
 
     worked: bool
     text: str
@@ -67,7 +67,7 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True)
 class Place:
-    """A cluster with both teams."""
+    """A cluster with the users of both teams."""
 
     cluster: LocalCluster
     scratch: Path
@@ -75,7 +75,7 @@ class Place:
     secrets: Mapping[str, str]
 
     def caller(self, guest: Guest, topic_prefix: str, user: str, group: str) -> Caller:
-        """Returns a guest as one of the users, to do things with a topic."""
+        """Start a client program as the given user."""
         return Caller(
             guest,
             self.cluster,
@@ -88,7 +88,7 @@ class Place:
         )
 
     def stored(self, topic: str) -> set[str]:
-        """Returns the bodies of all messages of a topic."""
+        """Return the bodies of all messages in a topic."""
         found = set()
         with PullConsumer("looking", nameserver=self.cluster.nameserver) as consumer:
             for queue in consumer.queues(topic):
@@ -100,12 +100,12 @@ class Place:
 
 @contextmanager
 def two_teams(scratch: Path, access: str = "reads") -> Iterator[Place]:
-    """Yields a cluster as a platform team would set it up: three replicas, TLS only, users.
+    """Yield a production-like cluster: three replicas, TLS only, and users.
 
     Args:
-        scratch: For all files.
-        access: What takes a user at nameservers. With "changes" routes are for everybody, and
-            brokers are asked what nameservers would refuse.
+        scratch: Directory for all files.
+        access: The nameserver requests that require authentication. With "changes", routes are
+            public, so requests that nameservers would block reach the brokers.
     """
     credentials = scratch / "credentials.toml"
     write_credentials(credentials, make_credentials())
@@ -136,7 +136,7 @@ def two_teams(scratch: Path, access: str = "reads") -> Iterator[Place]:
 
 
 def try_names(name: str, guest: Guest, place: Place) -> list[Verdict]:
-    """Has a client do everything with one team's names, as each user; returns who could."""
+    """Run a client's operations on one team's resources as each user, and return verdicts."""
     prefix = f"{OWNER}-{name.replace('.', '_')}"
     topic = f"{prefix}-{TOLD}"
     operations = [case for case in TEAM_CASES if case in guest.operations]
@@ -169,7 +169,7 @@ def try_names(name: str, guest: Guest, place: Place) -> list[Verdict]:
 
 
 def may(user: str, case: str) -> bool:
-    """Whether a user may do that with the names of `bills`."""
+    """Return whether a user may run a case on the resources of `bills`."""
     return user == OWNER or (user == READER and case in READING)
 
 
@@ -181,7 +181,7 @@ def _tried(caller: Caller, case: str, argument: str, is_welcome: bool) -> Outcom
 
 @contextmanager
 def _open_transaction(place: Place, topic: str) -> Iterator[str]:
-    """Leaves a transaction of the team's open, and a message with a key; yields the latter's id."""
+    """Leave one transaction open, commit a message with a key, and yield that message's id."""
     with TransactionProducer(
         f"{topic}-group-producer",
         checker=lambda _: TransactionState.UNKNOWN,
@@ -201,7 +201,7 @@ def _open_transaction(place: Place, topic: str) -> Iterator[str]:
 
 
 async def _begin(nameserver: str, topic: str) -> None:
-    """Gives the team's group a position."""
+    """Commit offset 0 in every queue for the team's consumer group."""
     async with AsyncAdmin(nameserver=nameserver) as admin:
         for queue in await admin.queues(topic):
             await admin.set_committed(f"{topic}-group", queue, 0)
@@ -222,7 +222,7 @@ def _is_traced(nameserver: str, message_id: str) -> bool:
 
 
 def _look_at_what_is_stored(place: Place, topic: str, found: dict[str, dict[str, Outcome]]) -> None:
-    """Whether a message was sent is seen in the topic: a client may not know, or be told wrong."""
+    """Correct the send outcomes from the topic's contents, as a client's report may be wrong."""
     wanted = {f"{case} by {OWNER}" for case in found[OWNER] if case in WRITING}
     deadline = time.monotonic() + STORED_S
     while not wanted <= (bodies := place.stored(topic)) and time.monotonic() < deadline:
@@ -233,7 +233,7 @@ def _look_at_what_is_stored(place: Place, topic: str, found: dict[str, dict[str,
             is_stored = f"{case} by {user}" in bodies
             if case != "oneway" and is_stored != worked:
                 text = f"it is {'' if is_stored else 'not '}stored, but: {text}"
-                is_stored = user != OWNER  # never what ought to be
+                is_stored = user != OWNER  # a mismatch always fails the case
             outcomes[case] = Outcome(is_stored, text)
 
 
@@ -249,14 +249,14 @@ def _judged(case: str, outcomes: Mapping[str, Outcome]) -> Verdict:
 
 
 def try_everything(guest: Guest, place: Place) -> Verdict:
-    """Runs a client's own cases with the names and rights of a team."""
+    """Run a client's regular cases with the names and permissions of a team."""
     user = OTHER
     environment = environment_of(guest, place.authority, user, place.secrets[user])
     runner = Runner(place.cluster, place.scratch, environment=environment, names_begin=f"{user}-")
     cases = [case for case in CASES[guest.program.family] if case != KILLING]
     verdicts = runner.verdicts(guest.program, cases)
     again = [each.case for each in verdicts if each.verdict == "no"]
-    if again:  # a JVM that has just started on a busy machine may give up early
+    if again:  # on a busy machine, a JVM may time out while it is still starting
         verdicts = runner.verdicts(guest.program, again)
     failed = [f"{each.case}: {each.detail}" for each in verdicts if each.verdict == "no"]
     detail = "; ".join(failed) or f"{len(cases)} cases"
@@ -264,7 +264,7 @@ def try_everything(guest: Guest, place: Place) -> Verdict:
 
 
 def main() -> int:
-    """Runs what was asked for; 1 if somebody could do what he may not, or the other way."""
+    """Run the selected cases. Return 1 if an operation was wrongly allowed or denied."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--client", action="append", choices=sorted(TEAM_GUESTS), help="all")
     parser.add_argument("--only", choices=("names", "everything"), help="default: both")

@@ -12,15 +12,15 @@ from celery import Celery, chain
 
 app = Celery("shop", broker=os.environ["SHOP_BROKER"], backend="rpc://")
 app.conf.update(
-    task_acks_late=True,  # a task counts as done when it is, not when it begins
+    task_acks_late=True,  # acknowledge a task after it has run
     task_reject_on_worker_lost=True,
     broker_connection_retry_on_startup=True,
-    broker_transport_options={"visibility_timeout": 43200},  # Redis needs it; here it does no harm
+    broker_transport_options={"visibility_timeout": 43200},  # needed by Redis, harmless here
 )
 
 
 class CardDeclined(Exception):
-    """The bank says no, for now."""
+    """The bank declined the card. A retry may succeed."""
 
 
 @app.task(autoretry_for=(CardDeclined,), retry_backoff=True, max_retries=5)
@@ -41,8 +41,8 @@ def remind(order):
 
 
 def buy(order, cents):
-    """Takes an order, and waits for what becomes of it."""
-    # It waits in the broker: no worker has to hold it, and it is gone once it is revoked.
+    """Place an order and wait for the result."""
+    # The delayed task waits in the broker, not in a worker, and revoking it deletes it.
     reminder = remind.apply_async((order,), countdown=24 * 3600)
     outcome = chain(charge.s(order, cents), ship.s())().get(timeout=60)
     reminder.revoke()

@@ -1,1 +1,1 @@
-"""Our client against Apache RocketMQ's own servers."""
+"""Tests of the dledger client against Apache RocketMQ servers."""

@@ -44,12 +44,12 @@ async def seek(place: Place) -> None:
         except errors.OffsetOutOfRangeError as error:
             assert error.offset_max == 6, error
         else:
-            raise AssertionError("an offset beyond the end was taken")
+            raise AssertionError("a pull beyond the end of the queue was accepted")
     if place.is_ours:
         assert (before, by_time) == (None, 3)
     else:
-        assert before in (0, None)  # None since 5.0
-        assert by_time in (2, 3)  # 4.9 takes the nearest message, be it an earlier one
+        assert before in (0, None)  # None from RocketMQ 5.0 on
+        assert by_time in (2, 3)  # 4.9 picks the nearest message, even an earlier one
         nearest = (
             "" if by_time == 3 else "; a time finds the nearest message, perhaps an earlier one"
         )
@@ -78,7 +78,7 @@ async def queries(place: Place) -> None:
         except errors.DLedgerError as error:
             assert error.definite
         else:
-            raise AssertionError("found what does not exist")
+            raise AssertionError("the lookup of an unknown message id succeeded")
 
 
 async def reset_offline(place: Place) -> None:
@@ -154,7 +154,7 @@ async def administration(place: Place) -> None:
         await admin.create_group(GroupConfig(name=place.group, retry_max=3))
         assert {g.retry_max for g in await admin.groups() if g.name == place.group} == {3}
         await producer.send(Message(place.topic, b"x"))
-        await place.read_all(1)  # until it can be
+        await place.read_all(1)  # wait until the message is readable
         assert sum(b.offset_max for b in await admin.bounds(place.topic)) == 1
         seen, handle = collector()
         async with consuming(place.consumer(), handle):

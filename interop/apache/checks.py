@@ -1,8 +1,9 @@
-"""What our client must be able to do against any RocketMQ broker: one function a capability.
+"""Checks of the dledger client against any RocketMQ broker, one function per capability.
 
-The same functions run against our own brokers (tests/integration/client/test_checks.py, with every
-change) and against Apache RocketMQ (`python -m interop.apache.run`). A check ends in silence, or
-raises `Different` to say what a broker does instead, or fails.
+The same functions run against dledger (tests/integration/client/test_checks.py) and against Apache
+RocketMQ (`python -m interop.apache.run`). A check returns if it passes and raises `Different` to
+describe a known difference. Any other exception is a failure. A check's docstring is its title in
+the result table.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ async def simple_consumer(place: Place) -> None:
             for message in received:
                 deliveries.append(message.body)
                 if message.body == b"7" and deliveries.count(b"7") == 1:
-                    await consumer.change_invisible_duration(message, 2)  # not now, soon
+                    await consumer.change_invisible_duration(message, 2)  # redeliver soon
                     continue
                 await consumer.ack(message)
                 acknowledged.append(message.body)
@@ -223,7 +223,7 @@ async def sql_filter(place: Place) -> None:
     assert bodies(await place.read_all(2, condition)) == ["1", "3"]
     try:
         async with place.consumer(Sql("n >"), group=f"{place.group}-wrong"):
-            raise AssertionError("a condition that makes no sense was taken")
+            raise AssertionError("an invalid SQL filter was accepted")
     except errors.BrokerResponseError:
         pass
 

@@ -92,19 +92,19 @@ async def transactions(place: Place) -> None:
         consuming(place.consumer(), handle),
     ):
         for body, state in states.items():
-            # The default immunity is for production; a check need not wait for it, but must not be
-            # asked about what it is about to end.
+            # Shorten the immunity of transactions left open, so that the check-back comes soon.
+            # Keep it long for the others, so that the broker does not check them before they end.
             immunity_s = 1 if state is TransactionState.UNKNOWN else 60
             half = Message(place.topic, body)
             await producer.send(half, partial(decide, state), immunity_s=immunity_s)
         forgotten = {b"forgotten", b"forgotten and wrong"}
         await until(lambda: forgotten <= set(asked), "both are asked for", 90)
         await until(lambda: len({m.body for m in seen}) >= 2, "two become visible", 60)
-        await asyncio.sleep(4)  # for what should not come
+        await asyncio.sleep(4)  # allow time for unexpected messages
     assert set(bodies(seen)) == {"forgotten", "yes"}
     if place.is_ours:
         assert (len(asked), len(seen)) == (2, 2)
-    else:  # seen in some runs, in others not
+    else:  # observed in some runs only
         raise Different(
             "yes; for some seconds it may also ask about transactions that were ended, and an "
             "answer may store their message a second time"

@@ -1,4 +1,4 @@
-"""A cluster to check, and what the checks of a client have in common."""
+"""The cluster under test and helpers shared by the client checks."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ AsyncHandler = Callable[[ReceivedMessage], Awaitable[None]]
 
 
 class Different(Exception):
-    """The broker has this not, or in another way; the text says how, for the table."""
+    """The broker lacks a capability or behaves differently. The message goes into the table."""
 
 
 @dataclass
 class Place:
-    """A cluster to check, and names that no other check uses."""
+    """The cluster under test, with topic and group names unique to one check."""
 
     nameserver: str
     name: str
     is_ours: bool
-    crash: Callable[[], None] | None = None  # ends the leader as kill -9 does, and starts it again
+    crash: Callable[[], None] | None = None  # kills the leader with SIGKILL and restarts it
     session: SessionConfig = field(
         default_factory=lambda: SessionConfig(route_poll_s=1.0, heartbeat_s=5.0)
     )
@@ -84,9 +84,9 @@ class Place:
             await admin.create_topic(self.topic, queue_count=queues)
 
     async def read_all(self, count: int, expression: str | Sql = "*") -> list[ReceivedMessage]:
-        """The topic's messages, by queue and offset, as soon as so many can be read.
+        """Return the topic's messages by queue and offset, waiting until `count` are readable.
 
-        Apache's brokers acknowledge a message a moment before it can be read.
+        Apache brokers acknowledge a message shortly before it becomes readable.
         """
         deadline = time.monotonic() + PATIENCE_S
         while True:
@@ -118,7 +118,7 @@ async def until_seen(seen: list[ReceivedMessage], count: int) -> None:
 async def consuming(
     consumer: AsyncPushConsumer, handle: AsyncHandler, concurrency: int = 1
 ) -> AsyncIterator[None]:
-    """Runs a consumer beside the block."""
+    """Run a consumer in the background for the duration of the block."""
     async with consumer:
         assert await consumer.wait_assigned(PATIENCE_S), "no queues"
         task = asyncio.create_task(consumer.run(handle, concurrency=concurrency))

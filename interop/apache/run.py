@@ -1,9 +1,9 @@
-"""Runs the checks against Apache RocketMQ and against our brokers, and writes what differs.
+"""Run the client checks against Apache RocketMQ and dledger, and report the differences.
 
     python -m interop.apache.run [--version 4.9.4]... [CHECK]...
 
-Without names of checks the table is written to build/interop/apache.md. Needs Java 17 and Maven.
-Exit codes: 0: all checks passed or differ as a check says; 1: one failed.
+If no check is named, the table is written to build/interop/apache.md. Needs Java 17 and Maven. Exit
+codes: 0 if every check passed or reported a known difference, 1 if a check failed.
 """
 
 import argparse
@@ -24,12 +24,12 @@ PAGE = ROOT / "build" / "interop" / "apache.md"
 LIMIT_S = 180.0
 VERSIONS = ["4.9.4", "5.1.4"]
 Check = Callable[[Place], Coroutine[Any, Any, None]]
-Results = dict[str, dict[str, str]]  # check -> title and outcome by whom it was run against
+Results = dict[str, dict[str, str]]  # check name -> title, and outcome per broker
 TRANSACTIONS = {"immunity_s": 1.0, "check_interval_s": 3.0}
 
 
 def run_one(check: Check, nameserver: str, whose: str, crash: Callable[[], None]) -> str:
-    """Returns what a check came to: `yes`, what is different, or `failed: ...`."""
+    """Run a check and return `yes`, a description of the difference, or `failed: ...`."""
     name = f"{check.__name__.replace('_', '-')}-{int(time.time()) % 100_000}"
     place = Place(nameserver=nameserver, name=name, is_ours=whose == "ours", crash=crash)
     began = time.monotonic()

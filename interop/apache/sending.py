@@ -1,4 +1,4 @@
-"""Checks of sending, and of a crash in the middle of it; see `checks`."""
+"""Checks of sending, including during a broker crash; see `checks`."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ async def idempotence(place: Place) -> None:
     async with place.producer() as producer:
         result = await producer.send(Message(place.topic, b"x"))
         plain = producer._sender._plain
-    assert not result.may_be_twice  # it was not repeated
+    assert not result.may_be_twice  # the send was not retried
     if plain:
         raise Different("no: results say `may_be_twice` after an attempt of unknown outcome")
 
@@ -160,7 +160,9 @@ async def crash_in_the_middle(place: Place) -> None:
     stored = bodies(await place.read_all(len(sent)))
     assert set(stored) == {body.decode() for body in sent}
     doubled = {body for body in stored if stored.count(body) > 1}
-    assert doubled <= {body.decode() for body in twice}, "a duplicate that no result told of"
+    assert doubled <= {body.decode() for body in twice}, (
+        "a duplicate was not flagged by may_be_twice"
+    )
     if not place.is_ours:
         raise Different(
             "yes, by its restart: one broker has no other replica. What was acknowledged after a "

@@ -48,7 +48,7 @@ orderMessageEnable=true
 
 
 def fetch(version: str) -> Path:
-    """Returns the folder with the servers' jars; Maven gets them the first time."""
+    """Return the directory of the server jars, downloading them with Maven on first use."""
     folder = JARS / version
     if not folder.is_dir():
         command = [
@@ -64,9 +64,9 @@ def fetch(version: str) -> Path:
 
 
 def free_port(*neighbours: int) -> int:
-    """Returns a port that is free, and so are those at these distances.
+    """Return a free port such that the ports at the given distances are also free.
 
-    A broker listens on the port two below its own and the one above as well, whatever it is told.
+    An Apache broker always listens on port - 2 and port + 1 as well.
     """
     while True:
         with contextlib.ExitStack() as stack:
@@ -82,17 +82,17 @@ def free_port(*neighbours: int) -> int:
 
 
 class StartError(Exception):
-    """A server did not come up; the text has the end of its output."""
+    """A server failed to start. The message includes the end of its output."""
 
 
 def until_started(start: Callable[[], None]) -> None:
-    """Calls this until it does not raise `StartError`, at most three times.
+    """Call `start`, retrying on `StartError`, for at most three attempts.
 
-    On a busy machine somebody may take a chosen port before the JVM is there, or a start may take
-    too long: neither says anything about what is to be checked.
+    On a busy machine, another process may take a chosen port before the JVM binds it, or the start
+    may time out. Neither should fail a check.
 
     Raises:
-        StartError: Of the last time.
+        StartError: The last attempt failed.
     """
     for attempt in range(1, STARTS_MAX):
         try:
@@ -103,12 +103,12 @@ def until_started(start: Callable[[], None]) -> None:
 
 
 class Servers:
-    """Starts on entering; ends the processes and deletes their data on leaving."""
+    """Context manager that runs an Apache nameserver and broker, and deletes their data on exit."""
 
     def __init__(self, version: str) -> None:
         self.version = version
         self.jars = fetch(version)
-        self.directory: Path  # of this start; a retry has another
+        self.directory: Path  # new for each start attempt
         self.ports: dict[str, int] = {}
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -124,7 +124,7 @@ class Servers:
         self.close()
 
     def _start_anew(self) -> None:
-        """Starts both in a new place; leaves nothing behind if that fails."""
+        """Start both servers in a new directory, and clean up on failure."""
         self.directory = Path(tempfile.mkdtemp(prefix="apache-rocketmq-"))
         self.ports = {"nameserver": free_port(), "broker": free_port(-2, 1)}
         (self.directory / "conf").mkdir()
@@ -178,7 +178,10 @@ class Servers:
             time.sleep(0.05)
 
     def wait_registered(self) -> None:
-        """On a busy machine the first registration may fail; the next follows after 30 s."""
+        """Wait until the broker has registered with the nameserver.
+
+        On a busy machine the first registration may fail. The broker retries after 30 s.
+        """
         deadline = time.monotonic() + READY_S
         with Admin(nameserver=self.nameserver) as admin:
             while True:
@@ -190,13 +193,13 @@ class Servers:
                 time.sleep(0.1)
 
     def crash(self) -> None:
-        """kill -9 of the broker; starts it again."""
+        """Kill the broker with SIGKILL and restart it."""
         process = self.processes["broker"]
         process.kill()
         process.wait()
         until_started(self._start_broker)
 
     def _start_broker(self) -> None:
-        with contextlib.suppress(FileNotFoundError):  # it would hold the data for damaged
+        with contextlib.suppress(FileNotFoundError):  # remove the killed broker's lock
             (self.directory / "store" / "lock").unlink()
         self.start("broker", "org.apache.rocketmq.broker.BrokerStartup", "512m")

@@ -1,1 +1,1 @@
-"""kombu's and Celery's own tests against a cluster of ours."""
+"""The kombu and Celery test suites, run against dledger."""

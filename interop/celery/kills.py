@@ -1,11 +1,11 @@
-"""Runs numbered tasks, half of them with a countdown, while workers and servers are killed.
+"""Run numbered tasks, half of them with a countdown, while killing workers and servers.
 
     python -m interop.celery.kills [--tasks 10000] [--every 10] [--broker redis]
 
-Says how many ran, how many more than once, and how late. Workers are killed in turn with the leader
-of a cluster of three replicas; or with the only server of Redis, which syncs its file always, or of
-RabbitMQ, which confirms. Killed servers are started again at once. Exit
-codes: 0: all ran; 1: some did not.
+Reports how many tasks ran, how many runs were duplicates, and how late they were. Kills alternate
+between a worker and a server, which is restarted immediately. The server is the leader of three
+dledger replicas, a single Redis with `appendfsync always`, or a single RabbitMQ with publisher
+confirms. Exit codes: 0 if all tasks ran, 1 otherwise.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from interop.celery.servers import Dledger, RabbitMQ, Redis, Server
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 COUNTDOWN_MAX_S: Final = 30.0
-SILENCE_MAX_S: Final = 120.0  # without a task that runs, the rest will not
+SILENCE_MAX_S: Final = 120.0  # give up if no task runs for this long
 SENDERS: Final = 8
 BROKERS: Final[dict[str, Callable[[Path], Dledger | Server]]] = {
     "dledger": Dledger,
@@ -41,7 +41,7 @@ BROKERS: Final[dict[str, Callable[[Path], Dledger | Server]]] = {
 
 
 class Workers:
-    """Some Celery workers; one that is killed, or ends by itself, is replaced."""
+    """A pool of Celery workers in which killed or exited workers are replaced."""
 
     def __init__(self, count: int) -> None:
         self._made = 0
@@ -56,13 +56,13 @@ class Workers:
         return subprocess.Popen(command, cwd=ROOT, start_new_session=True)
 
     def kill_one(self) -> None:
-        """Kills one with all its processes."""
+        """Kill a random worker and its child processes, and start a replacement."""
         place = random.randrange(len(self._running))
         self._kill(self._running[place])
         self._running[place] = self._start()
 
     def replace_ended(self) -> None:
-        """Does what a supervisor does for those that nobody has killed."""
+        """Replace workers that exited on their own, as a supervisor would."""
         for place, worker in enumerate(self._running):
             if worker.poll() is not None:
                 self.failed += 1
@@ -70,7 +70,7 @@ class Workers:
                 self._running[place] = self._start()
 
     def close(self) -> None:
-        """Ends them."""
+        """Kill all workers."""
         for worker in self._running:
             self._kill(worker)
 
@@ -82,7 +82,7 @@ class Workers:
 
 
 def send(count: int) -> None:
-    """Sends the tasks; each until the broker has taken it."""
+    """Send the tasks, retrying each until the broker accepts it."""
     from kombu.exceptions import OperationalError
 
     from interop.celery.numbered import app, note
@@ -107,7 +107,7 @@ def send(count: int) -> None:
 def kill(
     workers: Workers, kill_server: Callable[[], None], every_s: float, end: threading.Event
 ) -> None:
-    """Kills a worker and a server in turn, at random moments that every broker gets alike."""
+    """Kill a worker and a server alternately, on the same random schedule for every broker."""
     chance = random.Random(0)
     kills, next_s = 0, time.monotonic() + every_s * chance.uniform(0.5, 1.5)
     while not end.wait(0.5):
@@ -123,13 +123,13 @@ def kill(
 
 
 def ran(file: Path) -> tuple[Counter[int], list[float]]:
-    """Returns how often each task ran, and how late."""
+    """Return the run count of each task and the sorted delays in seconds."""
     lines = [line.split() for line in file.read_text().splitlines()] if file.exists() else []
     return Counter(int(number) for number, _ in lines), sorted(float(late) for _, late in lines)
 
 
 def wait(file: Path, count: int) -> None:
-    """Waits until all have run, or nothing happens any more."""
+    """Wait until all tasks have run or progress stops."""
     size, since = -1, time.monotonic()
     while len(ran(file)[0]) < count and time.monotonic() < since + SILENCE_MAX_S:
         now = file.stat().st_size if file.exists() else 0
@@ -139,7 +139,7 @@ def wait(file: Path, count: int) -> None:
 
 
 def main() -> int:
-    """Runs it."""
+    """Run the test and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tasks", type=int, default=300)
     parser.add_argument("--workers", type=int, default=2)

@@ -1,12 +1,12 @@
-"""The task of `interop/celery/kills.py`: notes that it ran."""
+"""The task for `interop/celery/kills.py`, which records each of its runs."""
 
 import os
 import time
 
 from celery import Celery
 
-# By default Redis gives a dead worker's tasks to others after an hour, and RabbitMQ's client does
-# not ask whether a message was taken.
+# By default, Redis redelivers a dead worker's tasks only after an hour, and the RabbitMQ client
+# does not use publisher confirms.
 OPTIONS = {"redis": {"visibility_timeout": 60}, "amqp": {"confirm_publish": True}}
 
 URL = os.environ["KILLS_BROKER"]
@@ -23,7 +23,7 @@ app.conf.update(
 
 @app.task  # type: ignore[untyped-decorator]
 def note(number: int, due: float) -> None:
-    """Adds a line with the number, and how late it is, to a file."""
+    """Append the task's number and delay to the result file."""
     line = f"{number} {time.time() - due:.3f}\n".encode()
     file = os.open(os.environ["KILLS_FILE"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     try:

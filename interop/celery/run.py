@@ -1,12 +1,12 @@
-"""Runs the integration tests of kombu and Celery against a cluster of ours, or on Redis.
+"""Run the integration tests of kombu and Celery against dledger or Redis.
 
     python -m interop.celery.run [kombu] [celery] [--redis | --broker URL] [--tests FILE...]
 
-Both suites are in the source distributions, which pip gets for the installed versions. Celery's
-keeps results in Redis: `redis-server`, or micromamba to install it. kombu's takes a minute, that of
-Celery half an hour or more. What became of each case is written to `build/interop/celery`; once
-both brokers had their turn, a run names the cases that pass on Redis alone. Exit codes: 0: nothing
-failed but what `EXPECTED` names; 1: something did; 2: there is no Redis.
+The suites come from the source distributions of the installed versions, which pip downloads. The
+Celery suite stores results in Redis, so it needs `redis-server`, or micromamba to install it. The
+kombu suite takes a minute, the Celery suite half an hour or more. Outcomes are written to
+`build/interop/celery`. Once both brokers have results, a run lists the tests that pass only on
+Redis. Exit codes: 0 if all failures are in `EXPECTED`, 1 otherwise, 2 if Redis is unavailable.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ NEEDS: Final = {
     "kombu": ("pytest-rerunfailures", "redis"),
     "celery": ("pytest-rerunfailures", "redis", "pytest-celery", "pytest-order", "sqlalchemy"),
 }
-SUITE: Final = ("t/integration", "--ignore=t/integration/test_backend.py")  # that is Azure's
+SUITE: Final = ("t/integration", "--ignore=t/integration/test_backend.py")  # needs Azure
 
 _AFTER_OTHERS: Final = "fails after the cases before it, on Redis too; passes alone"
-# What does not pass, by a part of its name, and why.
+# Expected failures: substring of the test name -> reason.
 EXPECTED: Final = {
     "test_Priority::test_publish_consume": "asks once for what comes bit by bit",
     "test_Priority::test_publish_requeue_consume": "the same",
@@ -58,7 +58,7 @@ EXPECTED: Final = {
 
 
 def sources(package: str) -> Path:
-    """Returns the source distribution of what is installed, unpacked."""
+    """Download and unpack the installed version's source distribution, and return its path."""
     name = f"{package}-{version(package)}"
     place = BUILD / name
     if not place.exists():
@@ -71,7 +71,7 @@ def sources(package: str) -> Path:
 
 
 def run(place: Path, tests: Sequence[str], environment: dict[str, str]) -> dict[str, str]:
-    """Runs tests; returns what became of each: PASSED, FAILED, ERROR."""
+    """Run tests and return the outcome of each: PASSED, FAILED or ERROR."""
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # one case runs `celery`
     options = ["-q", "-rpfE", "--tb=short", "-p", "no:dledger", "-p", "no:xdist"]
     command = [sys.executable, "-m", "pytest", *options, *tests]
@@ -95,7 +95,7 @@ def run(place: Path, tests: Sequence[str], environment: dict[str, str]) -> dict[
 
 
 def judge(outcomes: Mapping[str, str]) -> int:
-    """Says what did not pass; returns how much of it has no known reason."""
+    """Print the failures and return the number of unexpected ones."""
     surprises = 0
     for name in (name for name, outcome in outcomes.items() if outcome != PASSED):
         reason = next((why for part, why in EXPECTED.items() if part in name), None)
@@ -105,7 +105,7 @@ def judge(outcomes: Mapping[str, str]) -> int:
 
 
 def compare(suite: str) -> None:
-    """Says which cases pass on Redis alone, if both brokers had their turn."""
+    """Print the tests that pass only on Redis, if both brokers have results."""
     files = [BUILD / f"{suite} on {broker}.json" for broker in ("redis", "dledger")]
     if not all(file.exists() for file in files):
         return
@@ -120,13 +120,13 @@ def compare(suite: str) -> None:
 
 
 def _name(case: str) -> str:
-    """Returns a case's name without what kombu's have of the transport."""
-    case = case.removesuffix("[None]")  # Redis's have a variant with a prefix, too
+    """Return a test's name without the transport-specific parts that kombu adds."""
+    case = case.removesuffix("[None]")  # the Redis tests also have a variant with a prefix
     return re.sub(r"^t/integration/test_(redis|dledger)\.py::test_(Redis)?(Base)?", "", case)
 
 
 def arguments() -> argparse.Namespace:
-    """Returns what is asked for."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("suites", nargs="*", metavar="SUITE", help="kombu, celery; default both")
     parser.add_argument("--tests", nargs="+", default=SUITE, help="of Celery's only")
@@ -140,14 +140,14 @@ def arguments() -> argparse.Namespace:
 
 
 def servers(given: argparse.Namespace, stack: ExitStack) -> dict[str, str]:
-    """Starts the servers that are needed; returns what tells the suites of them.
+    """Start the required servers and return the environment variables for the suites.
 
     Raises:
-        MissingError: There is no Redis.
+        MissingError: Redis is unavailable.
     """
     place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dledger-celery-")))
     nobody = stack.enter_context(socket.socket())
-    nobody.bind(("127.0.0.1", 0))  # and does not listen: it refuses, and nobody else can
+    nobody.bind(("127.0.0.1", 0))  # reserved but not listening, so connections are refused
     found = {
         "TEST_NOBODY": f"dledger://127.0.0.1:{nobody.getsockname()[1]}",
         "WORKER_LOGLEVEL": "INFO",  # two cases look for log lines
@@ -167,7 +167,7 @@ def servers(given: argparse.Namespace, stack: ExitStack) -> dict[str, str]:
 
 
 def main() -> int:
-    """Runs what is asked for."""
+    """Run the selected suites and return the exit code."""
     given = arguments()
     needs = [package for suite in given.suites for package in NEEDS[suite]]
     subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", *needs], check=True)

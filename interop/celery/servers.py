@@ -1,4 +1,4 @@
-"""The processes of `dledger up`, and Redis and RabbitMQ to compare with, on loopback."""
+"""Loopback servers for the Celery tests: dledger, and Redis and RabbitMQ for comparison."""
 
 from __future__ import annotations
 
@@ -17,19 +17,18 @@ _PORTS: Final = 3
 
 
 class Dledger(LocalCluster):
-    """A nameserver and three replicas. Ended when the block ends."""
+    """Context manager that runs a nameserver and three replicas."""
 
     def __init__(self, directory: Path) -> None:
-        """Starts nothing."""
         super().__init__(directory, ClusterSpec(port_base=free_port_base(10)))
 
     @property
     def url(self) -> str:
-        """What Celery is given."""
+        """The broker URL for Celery."""
         return f"dledger://{self.nameserver}"
 
     def restart(self) -> None:
-        """Kills the leader as `kill -9` does, and starts it again on its data."""
+        """Kill the leader with SIGKILL and restart it with its data."""
         leader = self.wait_serving().groups[0].leader
         assert leader is not None
         self.kill(leader)
@@ -37,12 +36,11 @@ class Dledger(LocalCluster):
 
 
 class Server(ABC):
-    """One node of another broker. Ended when the block ends."""
+    """Context manager that runs a single node of another broker."""
 
     name: ClassVar[str]
 
     def __init__(self, directory: Path) -> None:
-        """Starts nothing."""
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
         self.port = free_port_base(_PORTS)
@@ -56,39 +54,39 @@ class Server(ABC):
         self._servers.stop()
 
     def restart(self) -> None:
-        """Kills it as `kill -9` does, and starts it again on its data."""
+        """Kill the server with SIGKILL and restart it with its data."""
         self._servers.kill(self.name)
         self.start()
 
     def _check_ports(self, *ports: int) -> None:
-        """Refuses to begin where we would speak to somebody else's server."""
+        """Fail if a port is in use, to avoid connecting to an unrelated server."""
         for port in ports:
             check_port_free(f"127.0.0.1:{port}", self.name)
 
     @property
     @abstractmethod
     def url(self) -> str:
-        """What Celery is given."""
+        """The broker URL for Celery."""
 
     @abstractmethod
     def start(self) -> None:
-        """Starts it and waits until it listens."""
+        """Start the server and wait until it listens."""
 
 
 class Redis(Server):
-    """Redis: in memory only, or with a file."""
+    """A Redis server, in memory or with an append-only file."""
 
     name = "redis"
 
     def __init__(self, directory: Path, *, synced: str | None = None) -> None:
-        """Finds the program, or gets it.
+        """Locate `redis-server`, installing it if necessary.
 
         Args:
-            directory: Of its files.
-            synced: When they are, `always` or `everysec`; None: there are none.
+            directory: Data directory.
+            synced: The `appendfsync` policy, `always` or `everysec`. None disables persistence.
 
         Raises:
-            MissingError: There is no Redis, and it cannot be installed.
+            MissingError: Redis is not installed and cannot be installed.
         """
         super().__init__(directory)
         program = "redis-server"
@@ -97,11 +95,11 @@ class Redis(Server):
 
     @property
     def url(self) -> str:
-        """Names database 0."""
+        """The URL of database 0."""
         return f"redis://127.0.0.1:{self.port}/0"
 
     def start(self) -> None:
-        """Starts it and waits until it listens."""
+        """Start the server and wait until it listens."""
         self._check_ports(self.port)
         command = [self._program, "--bind", "127.0.0.1", "--port", str(self.port), "--save", ""]
         if self._synced is not None:
@@ -111,13 +109,13 @@ class Redis(Server):
 
 
 class RabbitMQ(Server):
-    """A node of RabbitMQ. Takes the next two ports as well."""
+    """A RabbitMQ node, which uses three consecutive ports."""
 
     name = "rabbit1"
 
     @property
     def url(self) -> str:
-        """Names the virtual host `/`."""
+        """The URL of the virtual host `/`."""
         return f"amqp://guest:guest@127.0.0.1:{self._nodes.port(1)}//"
 
     def __enter__(self) -> Self:
@@ -126,5 +124,5 @@ class RabbitMQ(Server):
         return super().__enter__()
 
     def start(self) -> None:
-        """Starts it and waits until it takes connections."""
+        """Start the node and wait until it accepts connections."""
         self._nodes.start(1)

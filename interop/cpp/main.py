@@ -1,6 +1,6 @@
-"""Runs named cases on the official C++ client, by its C interface, and prints a JSON line for each.
+"""Run cases on the C interface of the official C++ client, printing one JSON line per case.
 
-Usage: main.py NAMESERVER PREFIX CASE...; the topics PREFIX-CASE exist already.
+Usage: main.py NAMESERVER PREFIX CASE... The topics PREFIX-CASE must exist.
 """
 
 # The client lives in an environment of its own, which mypy does not see.
@@ -34,7 +34,7 @@ _instances = itertools.count()
 
 
 class Setting:
-    """What a case works with: names of its own, and clients that are closed after it."""
+    """Fixture of one case: its topic and group names, and the clients to close afterwards."""
 
     def __init__(self, nameserver: str, prefix: str, name: str) -> None:
         self.nameserver = nameserver
@@ -43,7 +43,7 @@ class Setting:
         self._clients: list[Producer | PushConsumer] = []
 
     def producer(self) -> Producer:
-        """Starts a producer."""
+        """Start a producer."""
         producer = Producer(f"{self.group}-producer")
         dll.SetProducerInstanceName(producer._handle, _instance())
         return self._start(producer)
@@ -56,7 +56,7 @@ class Setting:
         orderly: bool = False,
         model: MessageModel = MessageModel.CLUSTERING,
     ) -> Counter[str]:
-        """Starts a consumer that counts bodies, and may refuse a message."""
+        """Start a consumer and return its count of bodies. `accept` can reject a message."""
         seen: Counter[str] = Counter()
 
         def consume(message: RecvMessage) -> None:
@@ -71,7 +71,7 @@ class Setting:
         return seen
 
     def settle(self, producer: Producer, *members: Counter[str], tag: str = "") -> None:
-        """Sends probes until each consumer got one."""
+        """Send probe messages until every consumer has received one."""
         deadline = time.monotonic() + WAIT_S
         while not all(PROBE in seen for seen in members):
             check(time.monotonic() < deadline, "a consumer gets nothing")
@@ -79,7 +79,7 @@ class Setting:
             time.sleep(0.1)
 
     def message(self, body: str, tag: str = "") -> Message:
-        """Returns a message of this case's topic."""
+        """Return a message for this case's topic."""
         message = Message(self.topic)
         message.set_body(body)
         if tag:
@@ -87,7 +87,7 @@ class Setting:
         return message
 
     def close(self) -> None:
-        """Closes what was started."""
+        """Shut down all started clients."""
         for client in self._clients:
             try:
                 client.shutdown()
@@ -102,12 +102,12 @@ class Setting:
 
 
 def _instance() -> bytes:
-    """Clients of one process with the same instance name would share one id."""
+    """Return a unique instance name, so that clients in one process get distinct ids."""
     return f"{os.getpid()}-{next(_instances)}".encode()
 
 
 def sending(send: Callable[[Producer, list[Message]], None]) -> Callable[[Setting], str]:
-    """Returns a case that sends messages in some way and reads them back."""
+    """Return a case that sends messages with `send` and reads them back."""
 
     def case(setting: Setting) -> str:
         seen, producer = setting.consume(), setting.producer()
@@ -121,13 +121,13 @@ def sending(send: Callable[[Producer, list[Message]], None]) -> Callable[[Settin
 
 
 def send_sync(producer: Producer, messages: list[Message]) -> None:
-    """One after the other."""
+    """Send the messages sequentially."""
     for message in messages:
         producer.send_sync(message)
 
 
 def send_async(producer: Producer, messages: list[Message]) -> None:
-    """With callbacks, all of which must come."""
+    """Send the messages asynchronously and wait for all callbacks."""
     answers: list[object] = []
     for message in messages:
         producer.send_async(message, lambda _: answers.append(None), answers.append)
@@ -136,13 +136,13 @@ def send_async(producer: Producer, messages: list[Message]) -> None:
 
 
 def send_oneway(producer: Producer, messages: list[Message]) -> None:
-    """Without answers."""
+    """Send the messages one-way."""
     for message in messages:
         producer.send_oneway(message)
 
 
 def consume_push(setting: Setting) -> str:
-    """Two members share the queues."""
+    """Check that two consumers share the queues."""
     members = [setting.consume() for _ in range(2)]
     producer = setting.producer()
     setting.settle(producer, *members)
@@ -154,7 +154,7 @@ def consume_push(setting: Setting) -> str:
 
 
 def consume_orderly(setting: Setting) -> str:
-    """Per key strictly in order, with two members."""
+    """Check that two orderly consumers receive each key's messages in order."""
     order: defaultdict[str, list[int]] = defaultdict(list)
 
     def accept(message: RecvMessage) -> bool:
@@ -171,14 +171,14 @@ def consume_orderly(setting: Setting) -> str:
             producer.send_orderly(setting.message(f"k{key}/{number}"), key)
     until("all", lambda: sum(len(set(seen)) for seen in order.values()) == COUNT * keys)
     for seen in order.values():
-        # A queue that changes hands may go on from a little earlier, but skips nothing.
+        # A reassigned queue may resume at an earlier offset, but must not skip messages.
         jumps = [b for a, b in itertools.pairwise(seen) if b > a + 1]
         check(seen[0] == 0 and not jumps, seen)
     return f"{keys} keys of {COUNT} in order"
 
 
 def consume_broadcast(setting: Setting) -> str:
-    """Everything at both members."""
+    """Check that both broadcast consumers receive every message."""
     members = [setting.consume(model=MessageModel.BROADCASTING) for _ in range(2)]
     producer = setting.producer()
     setting.settle(producer, *members)
@@ -189,7 +189,7 @@ def consume_broadcast(setting: Setting) -> str:
 
 
 def filter_tag(setting: Setting) -> str:
-    """Tags."""
+    """Check filtering by tag."""
     seen, producer = setting.consume(expression="red || blue"), setting.producer()
     setting.settle(producer, seen, tag="red")
     for tag in ("red", "green", "blue", "redder"):
@@ -201,7 +201,7 @@ def filter_tag(setting: Setting) -> str:
 
 
 def delay_levels(setting: Setting) -> str:
-    """By level, each at its time."""
+    """Check that messages with delay levels arrive on time."""
     came: dict[str, float] = {}
     seen = setting.consume(lambda message: came.setdefault(str(message), time.time()) > 0)
     producer = setting.producer()
@@ -219,7 +219,7 @@ def delay_levels(setting: Setting) -> str:
 
 
 def retry_dlq(setting: Setting) -> str:
-    """Tried again, and given up after the group's two tries. The runner reads the dead letter."""
+    """Check dead-lettering after two deliveries. The runner reads the dead letter."""
     output(event="retries", group=setting.group, max=1)
     time.sleep(1.0)
     tries: list[tuple[str, int]] = []
@@ -239,13 +239,13 @@ def retry_dlq(setting: Setting) -> str:
 
 
 def reset_offset(setting: Setting) -> str:
-    """The group is set back while it consumes. The runner does it."""
+    """Check redelivery after the runner resets the offsets of an active consumer group."""
     seen, producer = setting.consume(), setting.producer()
     setting.settle(producer, seen)
     bodies = [f"m{at}" for at in range(COUNT)]
     send_sync(producer, [setting.message(body) for body in bodies])
     until("all once", lambda: all(body in seen for body in bodies))
-    # Offsets are committed every five seconds; a reset is one whether or not they are.
+    # The client commits offsets every five seconds. The reset applies with or without a commit.
     time.sleep(6)
     output(event="reset", topic=setting.topic, group=setting.group)
     until("all twice", lambda: all(seen[body] >= 2 for body in bodies))
@@ -253,7 +253,7 @@ def reset_offset(setting: Setting) -> str:
 
 
 def leader_killed(setting: Setting) -> str:
-    """Nothing that was acknowledged is lost, and the consumer sees all of it."""
+    """Check that every acknowledged message is consumed when the leader is killed."""
     seen, producer = setting.consume(), setting.producer()
     setting.settle(producer, seen)
     return send_while_the_leader_dies(lambda body: producer.send_sync(setting.message(body)), seen)

@@ -1,6 +1,6 @@
-"""What the programs on official clients for Python share: their output, waiting, and `main`.
+"""Output, wait helpers and `main` for the Python test programs that use official clients.
 
-These clients live in environments of their own, which find this module by `PYTHONPATH`.
+These programs run in their own virtual environments and find this module through `PYTHONPATH`.
 """
 
 from __future__ import annotations
@@ -22,36 +22,37 @@ KILL_COUNT = 600
 KILL_AT = 200
 KILL_LIMIT_S = 120.0
 PAUSE_S = 0.01
-# What a consumer gets before its case begins: not every one can ask for the earliest message.
+# Body sent to a consumer before its case begins, because not every client can start at the earliest
+# offset.
 PROBE = "probe"
 
 _output_lock = threading.Lock()
 
 
 class Closing(Protocol):
-    """What a case works with."""
+    """The fixture of a case."""
 
     def close(self) -> None:
-        """Closes the clients that it has started."""
+        """Close the clients that the case started."""
 
 
 S = TypeVar("S", bound=Closing)
 
 
 def output(**record: object) -> None:
-    """Prints one line of JSON, whole."""
+    """Print one line of JSON. Thread-safe."""
     with _output_lock:
         print(json.dumps(record), flush=True)
 
 
 def check(condition: object, otherwise: object) -> None:
-    """Raises unless a condition holds."""
+    """Raise `AssertionError` unless `condition` holds."""
     if not condition:
         raise AssertionError(str(otherwise))
 
 
 def until(what: str, condition: Callable[[], bool], limit_s: float = WAIT_S) -> None:
-    """Waits for a condition."""
+    """Wait until `condition` holds, or fail after `limit_s`."""
     deadline = time.monotonic() + limit_s
     while not condition():
         check(time.monotonic() < deadline, f"not within {limit_s:.0f} s: {what}")
@@ -59,11 +60,11 @@ def until(what: str, condition: Callable[[], bool], limit_s: float = WAIT_S) -> 
 
 
 def send_while_the_leader_dies(send: Callable[[str], object], seen: Container[str]) -> str:
-    """Checks that nothing that was acknowledged is lost, and that a consumer sees all of it.
+    """Check that every acknowledged message is consumed when the leader is killed.
 
     Args:
-        send: Sends a body, or raises.
-        seen: Has the bodies that came.
+        send: Sends a body, and raises on failure.
+        seen: The bodies consumed so far.
     """
     acknowledged: list[str] = []
     at = 0
@@ -90,15 +91,15 @@ def main(
     why_absent: str = "the program has no such case",
     threads: int | None = None,
 ) -> None:
-    """Runs the cases that the command line names, and ends the process.
+    """Run the cases named on the command line, then exit the process.
 
-    They run side by side: they share nothing, and most of them wait for most of their time.
+    Cases run concurrently, since they share no state and mostly wait.
 
     Args:
-        cases: What each does; it returns what it saw.
-        make: Gets the cluster's address, what the names of topics begin with, and the case.
-        why_absent: What to say of a case that is not among them.
-        threads: Cases at a time; all by default.
+        cases: Case functions by name. Each returns a description of its result.
+        make: Creates a fixture from the cluster address, topic prefix and case name.
+        why_absent: Detail reported for a case that is not in `cases`.
+        threads: Maximum number of concurrent cases. Default: all.
     """
     if len(sys.argv) < 4:
         sys.exit(f"usage: {sys.argv[0]} ADDRESS PREFIX CASE...; cases: {', '.join(cases)}")
@@ -120,4 +121,4 @@ def main(
     with ThreadPoolExecutor(max_workers=threads or len(names)) as pool:
         list(pool.map(run, names))
     sys.stdout.flush()
-    os._exit(0)  # the clients' threads outlive them
+    os._exit(0)  # the clients leave threads running after shutdown

@@ -1,4 +1,4 @@
-"""What mqadmin is asked, and what a user expects to read in answer."""
+"""The mqadmin commands to test and their expected output."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from dataclasses import dataclass, field, replace
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
-    """What there is to ask for in the cluster of this run.
+    """Names, addresses and message ids of the cluster under test.
 
     Attributes:
-        leader: The own address of the first group's leader.
-        master: The one that tools are shown under id 0: it moves with the leadership.
-        made: How the names of what the tool makes begin.
+        leader: The replica address of the first broker group's leader.
+        master: The address advertised under broker id 0, which follows the leader.
+        made: Name prefix for the topics and groups that mqadmin creates.
     """
 
     cluster: str
@@ -36,14 +36,14 @@ class Facts:
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """One command line.
+    """An mqadmin command line and its expected output.
 
     Attributes:
-        expected: Regular expressions that must all be found in the output.
-        refused: Regular expressions that must not be.
-        endless: It goes on until it is stopped: enough when everything expected was seen.
-        is_refusal: An exception is what is expected.
-        version: Only with tools whose version begins so.
+        expected: Regular expressions that must all match the output.
+        refused: Regular expressions that must not match.
+        endless: The command never exits, so it is stopped once all of `expected` match.
+        is_refusal: The command is expected to print an exception.
+        version: Run only with mqadmin versions that have this prefix.
     """
 
     arguments: Sequence[str]
@@ -60,7 +60,7 @@ class Case:
 
 
 def cases(f: Facts) -> list[Case]:
-    """Returns all commands in an order in which each finds what it needs."""
+    """Return all cases in dependency order."""
     return [
         *_cluster(f),
         *_topics(f),
@@ -74,11 +74,11 @@ def cases(f: Facts) -> list[Case]:
 
 
 def cases_of_a_team(f: Facts) -> list[Case]:
-    """Returns the commands that ask for a topic, a group or their messages, and no more."""
+    """Return the cases that involve only one topic, one consumer group or their messages."""
     of_the_cluster = {
         *("topicList", "statsAll", "brokerConsumeStats"),
-        *("producer", "producerConnection"),  # a group of producers belongs to nobody
-        "queryMsgTraceById",  # traces of all teams lie in one topic
+        *("producer", "producerConnection"),  # producer groups have no owner
+        "queryMsgTraceById",  # all teams share one trace topic
     }
     found = [
         *_topics(f),

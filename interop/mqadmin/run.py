@@ -1,9 +1,9 @@
-"""Runs RocketMQ's own mqadmin against a cluster of ours and judges what it prints.
+"""Run RocketMQ's mqadmin against dledger and check its output.
 
     .venv/bin/python interop/mqadmin/run.py [--version 4.9.8] [--output build/interop/mqadmin.md]
 
-Needs Java and Maven. mqadmin exits with 0 whatever happens, so an exit code proves nothing: each
-command's output is searched for what a user expects to read there (`cases.py`), and for exceptions.
+Needs Java and Maven. mqadmin exits with 0 even on failure, so each command's output is searched for
+the expected text (`cases.py`) and for exceptions.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ WARM_UP_S = 25  # rates are of the last minute, sampled every ten seconds
 
 @dataclass(frozen=True)
 class Outcome:
-    """What came of a command."""
+    """The result of a command."""
 
     case: Case
     exit_code: int | None
@@ -56,7 +56,7 @@ class Outcome:
 
 
 def main() -> int:
-    """Runs everything; 0 if every command did what it should."""
+    """Run the selected commands. Return 0 if all behaved as expected."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--version", default="4.9.8")
     parser.add_argument("--output", type=Path)
@@ -86,10 +86,11 @@ def main() -> int:
 
 
 def ask_for_users(directory: Path) -> Path:
-    """Makes everybody here the cluster's own user: servers, our clients and the tool.
+    """Set up the cluster's internal user for the servers, the dledger clients and mqadmin.
 
     Returns:
-        His credentials; the tool finds them in a home of its own, and signs each request.
+        The path of the credentials file. mqadmin signs its requests with a copy in its home
+        directory.
     """
     credentials, path = make_credentials(), directory / "credentials.toml"
     write_credentials(path, credentials)
@@ -99,20 +100,20 @@ def ask_for_users(directory: Path) -> Path:
 
 
 def make_home(directory: Path, key: str, secret: str) -> None:
-    """Makes a home for the tool, in which it finds as whom it comes."""
+    """Create an mqadmin home directory with the given credentials."""
     shutil.copytree(HERE / "home", directory / "home")
     tools = directory / "home" / "conf" / "tools.yml"
     tools.write_text(f"accessKey: {key}\nsecretKey: {secret}\n")
 
 
 def chosen(case: Case, options: argparse.Namespace) -> bool:
-    """Whether a case is run with these options."""
+    """Return whether the options select a case."""
     named = not options.only or case.command in options.only.split(",")
     return named and options.version.startswith(case.version)
 
 
 def find_class_path(version: str) -> str:
-    """Lets Maven fetch the tool; returns its class path."""
+    """Download mqadmin with Maven and return its class path."""
     with tempfile.NamedTemporaryFile(suffix=".txt") as file:
         line = ["mvn", "-q", "-B", "-f", str(HERE / "pom.xml"), "dependency:build-classpath"]
         line += [f"-Drocketmq.version={version}", f"-Dmdep.outputFile={file.name}"]
@@ -121,7 +122,7 @@ def find_class_path(version: str) -> str:
 
 
 def free_port_base(count: int) -> int:
-    """Returns the first of so many ports that are free right now."""
+    """Return the first of `count` consecutive ports that are currently free."""
     for base in range(21_000 + os.getpid() % 5_000, 32_000, count):
         try:
             for port in range(base, base + count):
@@ -134,22 +135,22 @@ def free_port_base(count: int) -> int:
 
 
 class Tool:
-    """mqadmin."""
+    """A runner of mqadmin commands."""
 
     def __init__(
         self, class_path: str, nameserver: str, directory: Path, *, speaks_tls: bool = False
     ) -> None:
         self._nameserver = nameserver
-        self._directory = directory  # some commands write files to where they are
+        self._directory = directory  # some commands write to the working directory
         self._line = ["java", "-Xmx128m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
         self._line += [f"-Drocketmq.home.dir={directory / 'home'}", f"-Duser.home={directory}"]
         self._line += [f"-Dtls.enable={str(speaks_tls).lower()}"]
         self._line += ["-cp", class_path, "org.apache.rocketmq.tools.command.MQAdminStartup"]
 
     def run_patiently(self, case: Case) -> Outcome:
-        """Runs one command, and once more if the tool gave up after its own few seconds.
+        """Run a command, and retry once if mqadmin's own timeout expired.
 
-        On a busy machine a starting JVM may not even get its request out in that time.
+        On a busy machine, a starting JVM may not even send its request within those few seconds.
         """
         first = self.run(case)
         if first.problem and TOO_SLOW.search(first.output):
@@ -157,7 +158,7 @@ class Tool:
         return first
 
     def run(self, case: Case) -> Outcome:
-        """Runs one command."""
+        """Run a command once."""
         line = [*self._line, *case.arguments, "-n", self._nameserver]
         with subprocess.Popen(
             line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=self._directory
@@ -179,12 +180,12 @@ class Tool:
 
 
 def missing(case: Case, output: str) -> list[str]:
-    """Returns what is expected and not there."""
+    """Return the expected patterns that do not match the output."""
     return [wanted for wanted in case.expected if not re.search(wanted, output)]
 
 
 def judge(case: Case, code: int | None, output: str) -> str:
-    """Returns what is wrong, or nothing."""
+    """Return a description of the problems, or "" if there are none."""
     problems = [f"no {wanted}" for wanted in missing(case, output)]
     problems += [f"has {bad}" for bad in case.refused if re.search(bad, output)]
     trace = re.search(r"(?m)^(\S*(?:Exception|Error)\b.*)$\n\s+at ", output)
@@ -196,7 +197,7 @@ def judge(case: Case, code: int | None, output: str) -> str:
 
 
 def show(outcome: Outcome) -> Outcome:
-    """Prints an outcome as it comes."""
+    """Print an outcome and return it."""
     line = " ".join(outcome.case.arguments)
     if outcome.problem:
         sys.stdout.write(f"FAIL {line}\n     {outcome.problem}\n{indented(outcome.output)}\n")
@@ -207,12 +208,12 @@ def show(outcome: Outcome) -> Outcome:
 
 
 def indented(text: str, count_max: int = 40) -> str:
-    """Returns the first lines, set in."""
+    """Return the first `count_max` lines, indented."""
     return "\n".join(f"     | {line}" for line in text.splitlines()[:count_max])
 
 
 class Traffic:
-    """A producer and a consumer of ours at work while mqadmin looks."""
+    """A dledger producer and consumer that generate traffic for mqadmin to inspect."""
 
     def __init__(self, nameserver: str, topic: str = TOPIC, group: str = GROUP) -> None:
         self._nameserver = nameserver
@@ -261,7 +262,7 @@ class Traffic:
         self._consumer.run(lambda message: None)
 
     def facts(self, cluster: LocalCluster) -> Facts:
-        """Returns what the cases need to know."""
+        """Return the names, addresses and message ids that the cases use."""
         first = cluster.status().groups[0]
         leader = first.replica(first.leader)
         settings = tomllib.loads((cluster.directory / leader.id / "broker.toml").read_text())
@@ -290,7 +291,7 @@ class Traffic:
 
 
 def write_section(path: Path, version: str, section: str) -> None:
-    """Puts the section of one version into the page, in place of an older one."""
+    """Add or replace the page's section for an mqadmin version."""
     path.parent.mkdir(parents=True, exist_ok=True)
     text = path.read_text() if path.exists() else ""
     sections = re.split(r"(?m)^(?=## )", text)
@@ -299,7 +300,7 @@ def write_section(path: Path, version: str, section: str) -> None:
 
 
 def page(version: str, outcomes: list[Outcome]) -> str:
-    """Returns what one version did, as a section of a Markdown page."""
+    """Return the outcomes of one mqadmin version as a Markdown section."""
     passed = sum(not outcome.problem for outcome in outcomes)
     lines = [
         f"## mqadmin {version}",
@@ -319,7 +320,7 @@ def page(version: str, outcomes: list[Outcome]) -> str:
 
 
 def shortened(outcome: Outcome) -> str:
-    """Returns the lines of an output that show what was expected, the rest left out."""
+    """Return only the output lines that match the expected patterns."""
     chosen: list[str] = []
     for wanted in outcome.case.expected:
         found = re.search(wanted, outcome.output)
@@ -334,7 +335,7 @@ def shortened(outcome: Outcome) -> str:
 
 
 def cell(text: str) -> str:
-    """Returns text as it may stand in a table."""
+    """Escape text for a Markdown table cell."""
     return text.replace("|", "\\|").replace("`", "'").replace("\n", " ")
 
 

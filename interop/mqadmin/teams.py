@@ -1,8 +1,8 @@
-"""Runs mqadmin with the names of one team: as that team, as another, and as who only reads.
+"""Run mqadmin on one team's resources as that team, another team and a read-only user.
 
     PYTHONPATH=. .venv/bin/python interop/mqadmin/teams.py [--version 4.9.8] [--output teams.md]
 
-A team's administrator has all rights to topics and groups whose names begin with the team's.
+A team's administrator has all permissions on topics and groups prefixed with the team's name.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ USERS = {
     OTHER: "another team",
     READER: "who only reads",
 }
-# What somebody may do who has only Sub on the topic.
+# Commands allowed with only Sub permission on the topic.
 READING = frozenset(
     {
         *("topicRoute", "topicStatus", "topicClusterList", "consumeMessage"),
@@ -43,7 +43,7 @@ WARM_UP_S = 12
 
 
 def main() -> int:
-    """Runs everything; 0 if each command worked for those, and only those, for whom it should."""
+    """Run the selected commands. Return 0 if each worked for exactly the authorized users."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--version", default="5.3.3")
     parser.add_argument("--only", default="", help="commands, separated by commas")
@@ -74,12 +74,12 @@ def main() -> int:
 
 
 def may_read(case: Case) -> bool:
-    """Whether who only reads may do that; a member of the team's group is not his to use."""
+    """Return whether the read-only user may run a case. The team's group is off limits."""
     return case.command in READING and "-g" not in case.arguments
 
 
 def tool_of(user: str, class_path: str, place: Place) -> Tool:
-    """Returns the tool as a user; a team's administrator is made for it."""
+    """Return an mqadmin runner for a user. For a team, create its administrator first."""
     key, secret = user, place.secrets[user]
     if user != READER:
         key, secret = f"{user}-administrator", make_secret()
@@ -91,7 +91,7 @@ def tool_of(user: str, class_path: str, place: Place) -> Tool:
 
 
 async def create(place: Place, key: str, secret: str, team: str) -> None:
-    """Makes a team's administrator."""
+    """Create a team's administrator."""
     async with AsyncAdmin(nameserver=place.cluster.nameserver) as admin:
         await admin.users().create(key, secret)
         rules = [
@@ -101,8 +101,8 @@ async def create(place: Place, key: str, secret: str, team: str) -> None:
 
 
 def run_as_each(case: Case, tools: dict[str, Tool]) -> dict[str, Outcome]:
-    """Runs a command as each user; as the team last if nothing is left of it then."""
-    # What else is shown, such as groups, depends on who looks.
+    """Run a command as each user. The owning team goes last if the command deletes."""
+    # Match only the first pattern: the rest of the output, such as groups, depends on the user.
     seen = replace(case, expected=case.expected[:1])
     found: dict[str, Outcome] = {}
     if not case.command.startswith("delete"):
@@ -117,7 +117,7 @@ def run_as_each(case: Case, tools: dict[str, Tool]) -> dict[str, Outcome]:
 
 
 def judge(case: Case, facts: Facts, found: dict[str, Outcome]) -> list[str]:
-    """Returns what is wrong."""
+    """Return the problems in the outcomes of a case."""
     problems = [f"as the team: {found[OWNER].problem}"] if found[OWNER].problem else []
     for user in (OTHER, READER):
         works, may = not found[user].problem, user == READER and may_read(case)
@@ -130,7 +130,7 @@ def judge(case: Case, facts: Facts, found: dict[str, Outcome]) -> list[str]:
 
 
 def hidden(case: Case, facts: Facts, output: str) -> list[str]:
-    """Returns what an output tells of the team that the command did not name."""
+    """Return the team's data that appears in the output but not in the command line."""
     said = " ".join(case.arguments)
     words = (facts.topic, facts.group, facts.client_id, facts.unique_key, facts.offset_id)
     found = [word for word in words if word not in said and word in output]
@@ -138,7 +138,7 @@ def hidden(case: Case, facts: Facts, output: str) -> list[str]:
 
 
 def show(case: Case, found: dict[str, Outcome], problems: list[str]) -> None:
-    """Prints what came of a command."""
+    """Print the result of a command."""
     sys.stdout.write(f"{'FAIL' if problems else 'ok  '} {' '.join(case.arguments)}\n")
     for problem in problems:
         sys.stdout.write(f"     {problem}\n")
@@ -149,21 +149,21 @@ def show(case: Case, found: dict[str, Outcome], problems: list[str]) -> None:
 
 
 def row(case: Case, problems: list[str]) -> str:
-    """Returns the line of the table."""
+    """Return the table row for a case."""
     reader = "works" if may_read(case) else "refused"
     verdict = cell("; ".join(problems)) or "yes"
     return named(f"| `{cell(' '.join(case.arguments))}` | works | refused | {reader} | {verdict} |")
 
 
 def named(line: str) -> str:
-    """Returns a line without what is another one with each run."""
+    """Replace ids and times that vary between runs with placeholders."""
     for pattern, name in ((r"\b[0-9A-F]{24,}\b", "ID"), (r"\S+@\d+#\w+", "CLIENT")):
         line = re.sub(pattern, name, line)
     return re.sub(r"\b20\d\d-\d\d-\d\d#\S+", "TIME", line)
 
 
 def table(version: str, rows: list[str]) -> str:
-    """Returns what was seen as a Markdown table."""
+    """Return the results as a Markdown table."""
     today = datetime.date.today().isoformat()
     head = f"| mqadmin {version}, {today} | {' | '.join(USERS.values())} | As expected |"
     return "\n".join([head, "|---|---|---|---|---|", *rows]) + "\n"

@@ -1,1 +1,1 @@
-"""Apache's own test suites, run against a cluster of ours."""
+"""Apache RocketMQ's test suites, run against dledger."""

@@ -1,10 +1,10 @@
-"""Runs Apache's own test suites, unmodified, against a cluster as `dledger up` makes it.
+"""Run Apache RocketMQ's test suites, unmodified, against a default `dledger up` cluster.
 
     python -m interop.suites --e2e CHECKOUT --integration CHECKOUT [--suite NAME] [--tests NAMES]
 
-The checkouts are those of github.com/apache/rocketmq-e2e and github.com/apache/rocketmq. Needs a
-JDK, Maven and, for one suite, Go. Logs and outcomes go to `build/suites`. Exit codes: 0: nothing
-failed but what `expected.py` names; 1: something did, or a suite did not run.
+The checkouts are of github.com/apache/rocketmq-e2e and github.com/apache/rocketmq. Needs a JDK,
+Maven and, for one suite, Go. Logs and outcomes go to `build/suites`. Exit codes: 0 if all failures
+are listed in `expected.py`, 1 if another test failed or a suite did not run.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from interop.suites.suites import BUILD, SUITES, Place, Suite
 
 
 def judge(outcomes: Mapping[str, str]) -> bool:
-    """Says what did not pass, and how much; returns whether that is as expected."""
+    """Print the failures and totals, and return whether all failures were expected."""
     failed = {name: problem for name, problem in outcomes.items() if problem != PASSED}
     kinds: Counter[Kind] = Counter()
     for name, problem in sorted(failed.items()):
@@ -45,9 +45,9 @@ def judge(outcomes: Mapping[str, str]) -> bool:
 
 
 def run(suite: Suite, checkout: Path, tests: str, port_base: int | None) -> dict[str, str]:
-    """Runs a suite against a new cluster; returns what became of its tests.
+    """Run a suite against a new cluster and return the outcome of each test.
 
-    What fails and should not runs once more: most tests wait for seconds only.
+    Unexpected failures are retried once, because most tests have timeouts of only a few seconds.
     """
     spec = ClusterSpec(groups=suite.groups)
     spec = ClusterSpec(groups=suite.groups, port_base=port_base or free_port_base(spec.port_count))
@@ -73,7 +73,7 @@ def run(suite: Suite, checkout: Path, tests: str, port_base: int | None) -> dict
 
 
 def main() -> int:
-    """Runs what is asked for."""
+    """Run the selected suites and return the exit code."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -1,4 +1,4 @@
-"""Which tests of Apache's do not pass against our brokers, and why."""
+"""Apache RocketMQ tests that are expected to fail against dledger, with reasons."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 
 class Kind(Enum):
-    """Why a test fails."""
+    """The category of an expected failure."""
 
     INSIDE = "looks inside a broker in its own JVM"
     DIFFERENT = "wants what we do otherwise on purpose"
@@ -17,13 +17,13 @@ class Kind(Enum):
 
 
 class Reason(NamedTuple):
-    """Why a test fails."""
+    """The category and explanation of an expected failure."""
 
     kind: Kind
     text: str
 
 
-INSIDE: Final = "looks inside a broker in this JVM"  # as `IntegrationTestBase.java` says it
+INSIDE: Final = "looks inside a broker in this JVM"  # must match `IntegrationTestBase.java`
 _NEW_TOPICS: Final = Reason(Kind.DIFFERENT, "the first message creates a topic")
 _HIDDEN: Final = Reason(Kind.DIFFERENT, "a message may be hidden for 1 ms to 3 days")
 _AS_ASKED: Final = Reason(Kind.DIFFERENT, "who asks for 50 messages gets 50, not 32")
@@ -33,7 +33,7 @@ _IN_ORDER: Final = Reason(
 _STORE: Final = Reason(Kind.INSIDE, "asks for the class of its store")
 _STATIC: Final = Reason(Kind.DIFFERENT, "there are no static topics")
 
-# By a part of "Class.method".
+# Keyed by a substring of "Class.method".
 EXPECTED: Final[Mapping[str, Reason]] = {
     "BatchSendIT.testBatchSend_SysInnerBatch": Reason(
         Kind.DIFFERENT, "there are no queues of type BatchCQ"
@@ -60,7 +60,7 @@ EXPECTED: Final[Mapping[str, Reason]] = {
 
 
 def reason(name: str, problem: str) -> Reason | None:
-    """Returns why a test fails, or `None` if it should not."""
+    """Return the reason why a test is expected to fail, or `None` if it should pass."""
     if INSIDE in problem:
         return Reason(Kind.INSIDE, problem[problem.index(INSIDE) :])
     return next((why for part, why in EXPECTED.items() if part in name), None)

@@ -1,4 +1,4 @@
-"""What became of each test: reads the reports of Maven and Go."""
+"""Parsers for the test reports of Maven and Go."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-PASSED: Final = ""  # otherwise the reason
+PASSED: Final = ""  # any other outcome is a failure message
 LENGTH: Final = 300
 
 
 def of_maven(folder: Path) -> dict[str, str]:
-    """Returns why each test failed, by class and method; `PASSED` if it did not.
+    """Return each test's failure message, or `PASSED`, by class and method.
 
     Args:
-        folder: `surefire-reports`. Tests that were left out are not in the result.
+        folder: The `surefire-reports` directory. Skipped tests are omitted from the result.
     """
     outcomes: dict[str, str] = {}
     for file in sorted(folder.glob("TEST-*.xml")):
@@ -32,7 +32,7 @@ def of_maven(folder: Path) -> dict[str, str]:
 
 
 def of_go(lines: Iterable[str]) -> dict[str, str]:
-    """Returns the same from what `go test -json` prints."""
+    """Return each test's failure message, or `PASSED`, from `go test -json` output."""
     outcomes: dict[str, str] = {}
     said: dict[str, list[str]] = {}
     for record in _records(lines):

@@ -1,4 +1,4 @@
-"""How each suite is built, told where the cluster is, and run."""
+"""Commands that build, configure and run each suite."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from interop.suites import reports
 
 HERE: Final = Path(__file__).parent
 BUILD: Final = HERE.parent.parent / "build" / "suites"
-# Java 17 refuses to start with the options that the suites have for Java 8, and their Lombok looks
-# around in its compiler.
+# Java 17 rejects the suites' Java 8 options, and their Lombok needs access to compiler internals.
 COMPILER: Final = (
     *("api", "code", "comp", "file", "jvm", "main", "model", "parser", "processing", "tree"),
     "util",
@@ -31,12 +30,12 @@ JAVA: Final = {
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
-    """Where a suite finds the cluster.
+    """The addresses of the cluster under test.
 
     Attributes:
-        nameserver: As `host:port`.
-        endpoint: For gRPC clients, as `host:port`.
-        cluster: Its name.
+        nameserver: Nameserver address, as `host:port`.
+        endpoint: gRPC address, as `host:port`.
+        cluster: Cluster name.
     """
 
     nameserver: str
@@ -44,19 +43,19 @@ class Place:
     cluster: str
 
 
-# Takes the checkout, the cluster, which tests (all if empty) and whether these run one at a time.
+# Arguments: checkout, cluster, test selection (empty for all), and whether to run sequentially.
 Run = Callable[[Path, Place, str, bool], dict[str, str]]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Suite:
-    """One suite.
+    """A test suite.
 
     Attributes:
-        checkout: The option that says where it lies.
-        run: Returns what became of the tests, as `reports` does.
-        choose: Turns names in such an outcome into a choice of tests.
-        groups: Broker groups it needs.
+        checkout: The command-line option that gives the suite's checkout.
+        run: Runs the tests and returns their outcomes, in the format of `reports`.
+        choose: Converts test names from those outcomes into a test selection.
+        groups: Number of broker groups required.
     """
 
     checkout: str
@@ -66,7 +65,7 @@ class Suite:
 
 
 def _execute(name: str, command: Sequence[str], folder: Path, more: Mapping[str, str]) -> Path:
-    """Runs a command to its end, whatever that is; returns the file with its output."""
+    """Run a command, ignoring its exit code, and return the path of its output file."""
     BUILD.mkdir(parents=True, exist_ok=True)
     output = BUILD / f"{name}.log"
     print(f"{' '.join(command)} > {output}", flush=True)
@@ -83,7 +82,7 @@ def _execute(name: str, command: Sequence[str], folder: Path, more: Mapping[str,
 
 
 def _by_class(names: Iterable[str]) -> str:
-    """Returns a choice of tests for Maven: `Class#one+other,Other#one`."""
+    """Return a Maven test selection: `Class#one+other,Other#one`."""
     methods: dict[str, set[str]] = {}
     for name in names:
         of_class, _, method = name.partition(".")
@@ -100,13 +99,13 @@ def _maven(name: str, folder: Path, target: Path, options: Sequence[str]) -> dic
 
 
 def _module(module: str) -> Run:
-    """Returns how to run one of the end-to-end suite's modules in Java."""
+    """Return the run function for a Java module of the end-to-end suite."""
 
     def run(checkout: Path, place: Place, tests: str, is_calm: bool) -> dict[str, str]:
         folder = checkout / "java"
         options = [
             *("-pl", module, f"-DnamesrvAddr={place.nameserver}", f"-DendPoint={place.endpoint}"),
-            f"-Drocketmq.name-server={place.nameserver}",  # of the one with Spring
+            f"-Drocketmq.name-server={place.nameserver}",  # for the Spring module
             *([f"-Dtest={tests}"] if tests else []),
             *(["-Djunit.jupiter.execution.parallel.enabled=false"] if is_calm else []),
         ]

@@ -1,9 +1,9 @@
-"""Shows one trace: an HTTP request, a send, a handler that fails once, and a service in Java.
+"""Check that one trace covers an HTTP request, a send, a redelivery and a Java service.
 
     python -m interop.traces.run
 
-The service in Java has OpenTelemetry's agent, and runs once with each protocol. Needs a JDK and
-Maven. Exit codes: 0: all spans are of one trace; 1: they are not.
+The Java service uses the OpenTelemetry agent and runs once per protocol. Needs a JDK and Maven.
+Exit codes: 0 if all spans belong to one trace, 1 otherwise.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from dledger.testing import LocalCluster
 HERE = Path(__file__).resolve().parent
 BUILT = HERE / "target"
 LIMIT_S = 240.0
-# As the agent's exporter for logs writes a span: 'name' : trace span KIND
+# Span format of the agent's logging exporter: 'name' : trace span KIND
 SPAN = re.compile(r"'([^']+)' : ([0-9a-f]{32}) [0-9a-f]{16} ([A-Z]+)")
 
 
 def order_over_http(tracer: Tracer, producer: Producer) -> None:
-    """Has a small HTTP service send a message while it answers a request."""
+    """Make one request to a small HTTP service whose handler sends a message."""
 
     class Orders(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -42,7 +42,7 @@ def order_over_http(tracer: Tracer, producer: Producer) -> None:
             self.end_headers()
 
         def log_message(self, *_: object) -> None:
-            """Says nothing."""
+            """Suppress request logging."""
 
     with HTTPServer(("127.0.0.1", 0), Orders) as server:
         answering = threading.Thread(target=server.handle_request)
@@ -53,7 +53,7 @@ def order_over_http(tracer: Tracer, producer: Producer) -> None:
 
 
 def relay_in_java(protocol: str, address: str) -> list[tuple[str, str, str]]:
-    """Runs the service in Java for one message; returns name, trace and kind of its spans."""
+    """Run the Java service for one message, and return each span's name, trace id and kind."""
     command = [
         *("java", f"-javaagent:{BUILT}/agent.jar", "-Xmx256m", "-XX:TieredStopAtLevel=1"),
         *("-Dotel.traces.exporter=logging", "-Dotel.metrics.exporter=none"),
@@ -65,7 +65,7 @@ def relay_in_java(protocol: str, address: str) -> list[tuple[str, str, str]]:
 
 
 def run(protocol: str) -> bool:
-    """Runs all services; prints their spans and returns whether these are one trace."""
+    """Run all services, print their spans, and return whether they form one trace."""
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     opentelemetry.instrument(tracer_provider=provider)
@@ -101,7 +101,7 @@ def run(protocol: str) -> bool:
 
 
 def show(ours: tuple[ReadableSpan, ...], theirs: list[tuple[str, str, str]]) -> bool:
-    """Prints spans; returns whether they are of one trace, those of Java among them."""
+    """Print the spans and return whether the Python and Java spans form one trace."""
     found = [
         (span.name, format_trace_id(span.context.trace_id), span.kind.name)
         for span in sorted(ours, key=lambda span: span.start_time or 0)
@@ -113,7 +113,7 @@ def show(ours: tuple[ReadableSpan, ...], theirs: list[tuple[str, str, str]]) -> 
 
 
 def main() -> int:
-    """Builds the service in Java, and runs it with both protocols."""
+    """Build the Java service and run the check with both protocols."""
     subprocess.run(["mvn", "-q", "-B", "package"], cwd=HERE, check=True)
     results = []
     for protocol in ("remoting", "grpc"):

@@ -1,6 +1,6 @@
-"""Runs named cases on the official Python client for gRPC and prints one JSON line for each.
+"""Run cases on the official Python gRPC client, printing one JSON line per case.
 
-Usage: main.py ENDPOINTS PREFIX CASE...; the topics PREFIX-CASE exist already.
+Usage: main.py ENDPOINTS PREFIX CASE... The topics PREFIX-CASE must exist.
 """
 
 # The client lives in an environment of its own, which mypy does not see.
@@ -59,7 +59,7 @@ Client = TypeVar("Client", Producer, SimpleConsumer, PushConsumer)
 
 
 class Listener(MessageListener):
-    """A push consumer's listener that counts bodies, and may refuse a message."""
+    """A push consumer listener that counts bodies and can reject messages."""
 
     def __init__(self, accept: Callable[[Message], bool] = lambda message: True) -> None:
         self.seen: Counter[str] = Counter()
@@ -67,7 +67,7 @@ class Listener(MessageListener):
         self._lock = threading.Lock()
 
     def consume(self, message: Message) -> ConsumeResult:
-        """Takes a message."""
+        """Count a message and return whether it was accepted."""
         with self._lock:
             self.seen[text(message)] += 1
             good = text(message) == PROBE or self._accept(message)
@@ -75,20 +75,20 @@ class Listener(MessageListener):
 
 
 class Checker(TransactionChecker):
-    """Decides by the body."""
+    """A transaction checker that decides by the message body."""
 
     def __init__(self) -> None:
         self.checked: set[str] = set()
 
     def check(self, message: Message) -> TransactionResolution:
-        """Answers the broker's question."""
+        """Commit if the body ends with "commit", otherwise roll back."""
         self.checked.add(text(message))
         is_good = text(message).endswith("commit")
         return TransactionResolution.COMMIT if is_good else TransactionResolution.ROLLBACK
 
 
 class Setting:
-    """What a case works with: names of its own, and clients that are closed after it."""
+    """Fixture of one case: its topic and group names, and the clients to close afterwards."""
 
     def __init__(self, endpoints: str, prefix: str, name: str) -> None:
         credentials = Credentials(
@@ -96,29 +96,29 @@ class Setting:
         )
         self._tls = os.environ.get("TLS") == "true"
         if self._tls:
-            # Of several addresses gRPC looks for the whole list in the certificate.
+            # Given several addresses, gRPC would match the whole list against the certificate.
             endpoints = endpoints.partition(";")[0]
         self.configuration = ClientConfiguration(endpoints, credentials)
         self.topic = f"{prefix}-{name}"
-        # Somebody else's than the topic, if the environment says so.
+        # GROUP selects a consumer group that belongs to a different user than the topic.
         self.group = os.environ.get("GROUP", f"{self.topic}-group")
         self._clients: list[Producer | SimpleConsumer | PushConsumer] = []
 
     def producer(self, checker: Checker | None = None) -> Producer:
-        """Starts a producer."""
+        """Start a producer."""
         return self._start(
             Producer(self.configuration, (self.topic,), checker=checker, tls_enable=self._tls)
         )
 
     def simple(self, filter_expression: FilterExpression | None = None) -> SimpleConsumer:
-        """Starts a simple consumer and lets it look once, so that its group has a position."""
+        """Start a simple consumer and receive once, so that its group has an initial offset."""
         consumer = self.consumer(filter_expression)
         found = consumer.receive(BATCH, INVISIBLE_S)
         check(not found, f"a new topic has {len(found)} messages")
         return consumer
 
     def consumer(self, filter_expression: FilterExpression | None = None) -> SimpleConsumer:
-        """Starts a simple consumer."""
+        """Start a simple consumer."""
         return self._start(
             SimpleConsumer(
                 self.configuration,
@@ -130,7 +130,7 @@ class Setting:
         )
 
     def push(self, listener: Listener) -> Listener:
-        """Starts a push consumer."""
+        """Start a push consumer."""
         subscription = {self.topic: FilterExpression()}
         self._start(
             PushConsumer(
@@ -140,7 +140,7 @@ class Setting:
         return listener
 
     def settle(self, producer: Producer, listener: Listener) -> None:
-        """Sends probes until the listener got one."""
+        """Send probe messages until the listener has received one."""
         deadline = time.monotonic() + WAIT_S
         while PROBE not in listener.seen:
             check(time.monotonic() < deadline, "a push consumer gets nothing")
@@ -148,14 +148,14 @@ class Setting:
             time.sleep(0.5)
 
     def message(self, body: str) -> Message:
-        """Returns a message of this case's topic."""
+        """Return a message for this case's topic."""
         message = Message()
         message.topic = self.topic
         message.body = body.encode()
         return message
 
     def close(self) -> None:
-        """Closes what was started."""
+        """Shut down all started clients."""
         for client in self._clients:
             try:
                 client.shutdown()
@@ -169,14 +169,14 @@ class Setting:
 
 
 def text(message: Message) -> str:
-    """Returns a message's body."""
+    """Return the decoded message body."""
     return message.body.decode()
 
 
 def collect(
     consumer: SimpleConsumer, seen: Counter[str], what: str, condition: Callable[[], bool]
 ) -> None:
-    """Receives and acknowledges until a condition holds."""
+    """Receive and acknowledge messages until `condition` holds."""
     deadline = time.monotonic() + WAIT_S
     while not condition():
         check(time.monotonic() < deadline, f"not within {WAIT_S:.0f} s: {what}; seen: {seen}")
@@ -186,7 +186,7 @@ def collect(
 
 
 def exactly(consumer: SimpleConsumer, *wanted: str) -> str:
-    """These come, and a further look finds nothing else."""
+    """Check that exactly the `wanted` bodies are received."""
     seen: Counter[str] = Counter()
     collect(consumer, seen, "all", lambda: all(body in seen for body in wanted))
     nothing(consumer)
@@ -195,13 +195,13 @@ def exactly(consumer: SimpleConsumer, *wanted: str) -> str:
 
 
 def nothing(consumer: SimpleConsumer) -> None:
-    """Fails if there is a message."""
+    """Check that no message is available."""
     more = consumer.receive(BATCH, INVISIBLE_S) or ()
     check(not more, f"{[text(message) for message in more]} came too")
 
 
 def first(consumer: SimpleConsumer) -> Message:
-    """Waits for a message."""
+    """Wait for a message and return it."""
     deadline = time.monotonic() + WAIT_S
     while time.monotonic() < deadline:
         if found := consumer.receive(BATCH, INVISIBLE_S):
@@ -210,7 +210,7 @@ def first(consumer: SimpleConsumer) -> Message:
 
 
 def simple(setting: Setting) -> str:
-    """What was sent is received once, acknowledged, and gone."""
+    """Check that an acknowledged message is not delivered again."""
     consumer, producer = setting.simple(), setting.producer()
     receipt = producer.send(setting.message("hello"))
     message = first(consumer)
@@ -222,7 +222,7 @@ def simple(setting: Setting) -> str:
 
 
 def send(setting: Setting) -> str:
-    """Every field comes back as it was given."""
+    """Check that the body, tag, keys and properties are preserved."""
     consumer, producer = setting.simple(), setting.producer()
     ids: dict[str, int] = {}
     for at in range(COUNT):
@@ -244,7 +244,7 @@ def send(setting: Setting) -> str:
 
 
 def invisible(setting: Setting) -> str:
-    """A message whose time was changed comes again after that time, and not before."""
+    """Check that a message is redelivered only after its changed invisible time."""
     consumer, producer = setting.simple(), setting.producer()
     producer.send(setting.message("again"))
     message = first(consumer)
@@ -259,7 +259,7 @@ def invisible(setting: Setting) -> str:
 
 
 def push(setting: Setting) -> str:
-    """Two members share a topic, and each message comes to one of them."""
+    """Check that each message goes to exactly one of two push consumers."""
     members = [setting.push(Listener()) for _ in range(2)]
     producer = setting.producer()
     for member in members:
@@ -274,7 +274,7 @@ def push(setting: Setting) -> str:
 
 
 def filter_tag(setting: Setting) -> str:
-    """Tags."""
+    """Check filtering by tag."""
     consumer, producer = setting.simple(FilterExpression("red || blue")), setting.producer()
     for tag in ("red", "green", "blue", "redder"):
         message = setting.message(f"is {tag}")
@@ -284,7 +284,7 @@ def filter_tag(setting: Setting) -> str:
 
 
 def filter_sql(setting: Setting) -> str:
-    """SQL."""
+    """Check filtering by SQL expression."""
     expression = "amount BETWEEN 10 AND 20 AND country IN ('CH', 'FR')"
     consumer, producer = setting.simple(FilterExpression(expression, SQL)), setting.producer()
     for amount, country in ((5, "CH"), (15, "CH"), (15, "DE"), (20, "FR"), (21, "FR")):
@@ -296,7 +296,7 @@ def filter_sql(setting: Setting) -> str:
 
 
 def fifo(setting: Setting) -> str:
-    """In each message group strictly in order, although one message fails at first."""
+    """Check the order within each message group when one delivery fails."""
     groups, each = [f"g{number}" for number in range(4)], 15
     order: defaultdict[str, list[str]] = defaultdict(list)
     failed: list[str] = []
@@ -323,7 +323,7 @@ def fifo(setting: Setting) -> str:
 
 
 def delay(setting: Setting) -> str:
-    """At its time."""
+    """Check that a delayed message arrives on time."""
     consumer, producer = setting.simple(), setting.producer()
     # This client counts in whole seconds.
     due = int(time.time()) + 8
@@ -337,7 +337,7 @@ def delay(setting: Setting) -> str:
 
 
 def recall(setting: Setting) -> str:
-    """Of two delayed messages one is taken back, and only the other comes."""
+    """Check that a recalled message is not delivered, while another delayed message is."""
     consumer, producer = setting.simple(), setting.producer()
     receipts = {}
     for body in ("recalled", "kept"):
@@ -350,7 +350,7 @@ def recall(setting: Setting) -> str:
 
 
 def transaction(setting: Setting) -> str:
-    """Decided at once, or by the checker when the broker asks."""
+    """Check commit and rollback, both explicit and by check-back."""
     checker = Checker()
     consumer, producer = setting.simple(), setting.producer(checker)
     for body in ("rollback", "unknown-rollback", "unknown-commit", "commit"):
@@ -370,10 +370,10 @@ def transaction(setting: Setting) -> str:
 
 
 def retry_dlq(setting: Setting) -> str:
-    """Tried again, and given up after the group's three tries.
+    """Check dead-lettering after three deliveries.
 
-    The runner looks for the dead letter, while the consumer lives: a message is given up when the
-    broker would give it out once more.
+    The runner reads the dead letter while the consumer is still running, because the broker
+    dead-letters a message only when it would otherwise redeliver it.
     """
     tries: list[tuple[str, int]] = []
 
@@ -393,7 +393,7 @@ def retry_dlq(setting: Setting) -> str:
 
 
 def leader_killed(setting: Setting) -> str:
-    """Nothing that was acknowledged is lost, and the consumer sees all of it."""
+    """Check that every acknowledged message is consumed when the leader is killed."""
     listener, producer = setting.push(Listener()), setting.producer()
     setting.settle(producer, listener)
     return send_while_the_leader_dies(
@@ -402,7 +402,7 @@ def leader_killed(setting: Setting) -> str:
 
 
 class Told:
-    """Does what the runner says, each time it says so. Clients start when they are first needed."""
+    """Executor of the runner's commands. Clients are started on first use."""
 
     def __init__(self, setting: Setting) -> None:
         self._setting = setting
@@ -419,7 +419,7 @@ class Told:
         }
 
     def do(self, line: str) -> object:
-        """Does what a line says; returns what was seen."""
+        """Execute a command line and return its result."""
         command, _, argument = line.partition(" ")
         return self._known[command](argument)
 
@@ -473,7 +473,7 @@ class Told:
 
 
 def told(setting: Setting) -> str:
-    """Tells how each thing went that the runner wants done; the end of the input ends it."""
+    """Execute commands from stdin until EOF, and report the outcome of each."""
     one = Told(setting)
     for line in sys.stdin:
         try:

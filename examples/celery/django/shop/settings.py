@@ -1,4 +1,4 @@
-"""Django's settings. What Celery has to know begins with CELERY_."""
+"""Django settings. Celery's settings have the prefix CELERY_."""
 
 import os
 

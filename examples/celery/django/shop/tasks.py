@@ -1,4 +1,4 @@
-"""What is done in the background."""
+"""Background tasks."""
 
 from celery import shared_task
 from django.core.mail import send_mail

@@ -1,4 +1,4 @@
-"""The shop's only page takes an order."""
+"""The shop's only view, which accepts an order."""
 
 from django.db import transaction
 from django.http import HttpResponse
@@ -13,7 +13,7 @@ from shop.tasks import confirm
 @require_POST
 def buy(request, order, customer):
     with transaction.atomic():
-        # Here the order would be saved. The task is sent once that is certain, and only then.
+        # Save the order here. The task is sent only after the transaction commits.
         confirm.delay_on_commit(order, customer)
     return HttpResponse(f"order {order} is taken\n", status=202)
 
