@@ -1,4 +1,4 @@
-"""What the documents name exists: files, tests, headings, commands, options; tables are current."""
+"""Tests that references in the documentation resolve and generated pages are current."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_named_commands_and_their_options_exist(document: Path) -> None:
 
 def command_lines(text: str) -> list[str]:
     """Return the arguments of every `dledger` command line on a page."""
-    text = re.sub(r"{{.*?}}", "NAME", text)  # what Prometheus puts into alerts
+    text = re.sub(r"{{.*?}}", "NAME", text)  # Prometheus template placeholders
     blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     shell = "".join(block for language, block in blocks if language in ("", "sh"))
     shown = re.findall(
@@ -93,22 +93,22 @@ def command_lines(text: str) -> list[str]:
     return shown + re.findall(r"`dledger ([^`…\n]+)", text)
 
 
-def test_the_tables_say_what_the_code_says() -> None:
+def test_the_generated_tables_are_current() -> None:
     script = runpy.run_path(str(ROOT / "docs" / "tables.py"))
     for name in script["TABLES"]:
         assert (ROOT / "docs" / name).read_text() == script["page"](name), "run `make docs`"
 
 
-def test_the_list_of_checks_is_whole() -> None:
+def test_the_list_of_doctor_checks_is_complete() -> None:
     source = Path(diagnosis.__file__).read_text()
     assert set(re.findall(r'check="(\w+)"', source)) == set(diagnosis.CHECKS)
 
 
-def test_the_table_of_rights_is_what_the_handlers_declare() -> None:
+def test_the_permission_table_matches_the_handlers() -> None:
     script = runpy.run_path(str(ROOT / "docs" / "rights.py"))
     assert (ROOT / "docs" / "security.md").read_text() == script["page"](), "run `make docs`"
 
 
-def test_the_configuration_page_says_what_the_code_says() -> None:
+def test_the_configuration_page_is_current() -> None:
     script = runpy.run_path(str(ROOT / "docs" / "configuration.py"))
     assert (ROOT / "docs" / "configuration.md").read_text() == script["page"](), "run `make docs`"

@@ -1,4 +1,4 @@
-"""`dledger user` and `dledger acl` against a broker that asks who everybody is."""
+"""Tests of `dledger user` and `dledger acl` against a broker with authentication."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def cluster(tmp_path, monkeypatch):
         yield running
 
 
-def test_a_users_life(cluster, tmp_path, capsys):
+def test_user_lifecycle(cluster, tmp_path, capsys):
     def dledger(*arguments, code=0):
         assert run(arguments) == code, capsys.readouterr()
         return capsys.readouterr().out
@@ -54,7 +54,7 @@ def test_a_users_life(cluster, tmp_path, capsys):
     new = read_credentials(file).secret_key
     assert new != secret
     assert may_send(new)
-    assert may_send(secret)  # still counts
+    assert may_send(secret)  # still valid during the grace period
     dledger("user", "rotate", "ann", "--grace", "0", "--out", str(file), code=ExitCode.USAGE)
     assert read_credentials(file).secret_key == new
 
@@ -68,7 +68,7 @@ def test_a_users_life(cluster, tmp_path, capsys):
     dledger("user", "show", "ann", code=ExitCode.FAILED)
 
 
-def test_a_second_grant_says_what_it_replaces(cluster, capsys):
+def test_a_second_grant_reports_the_rule_it_replaces(cluster, capsys):
     def grant(*words, code=0):
         assert run(["acl", "grant", "bob", *words]) == code
         return capsys.readouterr().err
@@ -85,7 +85,7 @@ def test_a_second_grant_says_what_it_replaces(cluster, capsys):
     assert "replaced: Pub on Topic:t" in said
     assert "replaced" not in grant("Topic:t", "Pub", "--add")
     assert held() == {"Topic:t": {"Pub", "Sub"}}
-    # Roles add up, whatever the order.
+    # Roles are additive, in any order.
     grant("--role", "producer", "--prefix", "orders")
     grant("--role", "consumer", "--prefix", "orders*")
     assert held() == {
@@ -104,7 +104,7 @@ def test_a_second_grant_says_what_it_replaces(cluster, capsys):
     assert run(["acl", "grant", "nobody", "--role", "monitor"]) == ExitCode.FAILED
 
 
-def test_a_secret_is_shown_also_if_it_is_unknown_whether_it_counts(monkeypatch, capsys):
+def test_the_secret_is_printed_even_if_the_outcome_is_unknown(monkeypatch, capsys):
     def change(_nameserver, _work):
         raise RequestTimeoutError("no answer")
 

@@ -1,4 +1,4 @@
-"""`dledger backup` and `restore` as typed: from a cluster that runs to one on other ports."""
+"""Tests of `dledger backup` of a running cluster and `restore` onto other ports."""
 
 import json
 import os
@@ -23,7 +23,7 @@ def dledger(*arguments, code=0, nameserver="", stdin=b""):
     return done.stderr if code else done.stdout
 
 
-def test_a_cluster_begins_from_the_backup_of_another(tmp_path):
+def test_a_new_cluster_is_restored_from_a_backup(tmp_path):
     old, new, folder = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
     spec = ClusterSpec(replicas=1, port_base=free_port_base(8))
     with LocalCluster(old, spec) as cluster:
@@ -33,7 +33,8 @@ def test_a_cluster_begins_from_the_backup_of_another(tmp_path):
         first = dledger(*read, "--from", "earliest", "--count", 200, nameserver=cluster.nameserver)
         (taken,) = json.loads(dledger("backup", folder, "--data", old, "--json"))
         assert taken["group"] == "broker-a"
-        dledger("restore", folder, "--data", old, code=2)  # it holds a cluster
+        # the directory already contains a cluster
+        dledger("restore", folder, "--data", old, code=2)
         port_base = free_port_base(16)
         dledger("restore", folder, "--data", new, "--replicas", 3, "--port-base", port_base)
         with LocalCluster(new) as again:
@@ -47,8 +48,8 @@ def test_a_cluster_begins_from_the_backup_of_another(tmp_path):
     assert not (tmp_path / "y").exists()
 
 
-def test_what_one_of_three_holds_begins_a_new_cluster(tmp_path):
-    """Two of three are lost for good: nobody can tell what was acknowledged, but most is there."""
+def test_a_cluster_is_restored_from_the_only_surviving_replica(tmp_path):
+    """With two of three replicas lost, the backup warns that it may be incomplete."""
     old, new, folder = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
     numbers = "".join(f"{number}\n" for number in range(300)).encode()
     with LocalCluster(old, ClusterSpec(port_base=free_port_base(16))) as cluster:
@@ -61,7 +62,7 @@ def test_what_one_of_three_holds_begins_a_new_cluster(tmp_path):
                 cluster.kill(name)
                 shutil.rmtree(old / name / "log")
         deadline = time.monotonic() + 30
-        while cluster.leader() is not None:  # it notices within about a second
+        while cluster.leader() is not None:  # the leader steps down in about a second
             assert time.monotonic() < deadline
             time.sleep(0.05)
         assert b"no leader" in dledger("backup", folder, "--data", old, code=1)

@@ -1,4 +1,4 @@
-"""The command line over real processes: start, status, send, kill, read, stop."""
+"""End-to-end CLI tests with real processes: up, status, produce, consume and failover."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def dledger(
 
 
 def whole(status: ClusterStatus) -> bool:
-    """All replicas answer, one leads, and all have applied the same."""
+    """Return whether there is a leader and all replicas respond with one applied index."""
     [group] = status.groups
     return group.leader is not None and (
         len({(replica.applied_index, replica.answers) for replica in group.replicas}) == 1
@@ -70,7 +70,7 @@ def kill_leader(cluster: LocalCluster) -> str:
     return leader
 
 
-def test_up_status_revive_down(tmp_path: Path) -> None:
+def test_up_status_restart_and_down(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
     base = free_port_base(8)
     shape = ["--nameservers", "2", "--port-base", str(base), "--data", data]
@@ -121,7 +121,7 @@ def test_up_status_revive_down(tmp_path: Path) -> None:
     dledger("down", "--data", data)
 
 
-def test_foreground_reports_a_death_and_stops_all_on_ctrl_c(tmp_path: Path) -> None:
+def test_foreground_up_reports_a_crash_and_stops_all_on_ctrl_c(tmp_path: Path) -> None:
     data = tmp_path / "data"
     base = free_port_base(3)
     arguments = ["up", "--replicas", "1", "--port-base", str(base), "--data", str(data)]
@@ -150,8 +150,8 @@ def test_foreground_reports_a_death_and_stops_all_on_ctrl_c(tmp_path: Path) -> N
     assert cluster.failures().keys() == {"broker-a-0", "nameserver-0"}
 
 
-def test_nothing_is_lost_when_the_leader_dies_again_and_again(cluster: LocalCluster) -> None:
-    """Numbered lines to one queue; the leader is killed three times meanwhile."""
+def test_no_message_is_lost_across_repeated_leader_kills(cluster: LocalCluster) -> None:
+    """Send numbered lines to one queue while the leader is killed three times."""
     count = 60_000
     lines = [b"%d %s" % (number, b"x" * (number % 200)) for number in range(count)]
     producer = subprocess.Popen(
@@ -186,7 +186,7 @@ def test_nothing_is_lost_when_the_leader_dies_again_and_again(cluster: LocalClus
     assert out.splitlines() == lines, "every line once, in order"
 
 
-def test_committed_offsets_survive_the_leader(cluster: LocalCluster) -> None:
+def test_committed_offsets_survive_a_leader_kill(cluster: LocalCluster) -> None:
     lines = [b"%d" % number for number in range(5000)]
     nameserver = cluster.nameserver
     dledger("topic", "create", "t", "--queues", "1", nameserver=nameserver)
@@ -205,7 +205,7 @@ def test_committed_offsets_survive_the_leader(cluster: LocalCluster) -> None:
     assert "g" in [group["group"] for group in groups]
 
 
-def test_all_replicas_killed_and_restarted(cluster: LocalCluster) -> None:
+def test_messages_survive_killing_all_replicas(cluster: LocalCluster) -> None:
     lines = [b"%d" % number for number in range(3000)]
     nameserver = cluster.nameserver
     dledger("produce", "t", "--queue", "1", nameserver=nameserver, stdin=b"\n".join(lines))
@@ -221,7 +221,7 @@ def test_all_replicas_killed_and_restarted(cluster: LocalCluster) -> None:
     assert out.splitlines() == lines
 
 
-def test_topics_and_messages(cluster: LocalCluster) -> None:
+def test_topic_and_message_commands(cluster: LocalCluster) -> None:
     nameserver = cluster.nameserver
     dledger("topic", "create", "orders", "--queues", "2", nameserver=nameserver)
     listed = json.loads(dledger("topic", "list", "--json", nameserver=nameserver))
@@ -269,7 +269,7 @@ def test_topics_and_messages(cluster: LocalCluster) -> None:
     dledger("consume", "orders", "--group", "g", "--queue", "0", nameserver=nameserver, code=1)
 
 
-def test_second_process_on_a_data_directory_is_refused(cluster: LocalCluster) -> None:
+def test_second_process_on_a_data_directory_is_rejected(cluster: LocalCluster) -> None:
     config = cluster.directory / "broker-a-0" / "broker.toml"
     done = subprocess.run(
         [*COMMAND, "broker", "start", "--config", str(config)],
@@ -289,7 +289,7 @@ def test_producer_without_a_cluster_fails_definitely() -> None:
     )
 
 
-def test_nothing_to_read_is_told_from_nobody_to_ask(cluster: LocalCluster) -> None:
+def test_consume_distinguishes_an_empty_topic_from_a_failure(cluster: LocalCluster) -> None:
     nameserver = cluster.nameserver
     read = ["consume", "t", "--group", "g", "--from", "earliest", "--timeout", "0.5"]
     dledger(*read, nameserver="127.0.0.1:1", code=1)
@@ -298,11 +298,11 @@ def test_nothing_to_read_is_told_from_nobody_to_ask(cluster: LocalCluster) -> No
     assert dledger(*read, nameserver=nameserver) == b""
     dledger("produce", "t", nameserver=nameserver, stdin=b"x\n")
     kill_leader(cluster)
-    # In the middle of an election: that is waited for.
+    # The command waits for the election in progress.
     assert dledger(*read[:-1], "20", "--count", "1", nameserver=nameserver) == b"x\n"
 
 
-def test_demo() -> None:
+def test_demo_fails_over_without_loss() -> None:
     lines = dledger("demo", "--messages", "4000").splitlines()
     result = json.loads(lines[-1])
     assert set(result) == {
@@ -316,7 +316,7 @@ def test_demo() -> None:
     assert result["failover_ms"] > 0
 
 
-def test_the_leadership_moves_on_request(cluster: LocalCluster) -> None:
+def test_transfer_leader_moves_leadership_to_the_target(cluster: LocalCluster) -> None:
     old = cluster.leader()
     target = next(replica.id for _, replica in cluster.layout.replicas() if replica.id != old)
     nameserver = cluster.layout.nameserver_addresses
@@ -326,7 +326,7 @@ def test_the_leadership_moves_on_request(cluster: LocalCluster) -> None:
     dledger("group", "transfer-leader", "broker-z", nameserver=nameserver, code=1)
 
 
-def test_a_group_is_added_to_a_running_cluster(tmp_path: Path) -> None:
+def test_a_broker_group_is_added_to_a_running_cluster(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
     base = free_port_base(9)
     dledger("up", "--replicas", "1", "--data", data, "--port-base", str(base), "--detach")
@@ -340,7 +340,7 @@ def test_a_group_is_added_to_a_running_cluster(tmp_path: Path) -> None:
         assert sorted(shown["groups"]) == ["broker-a", "broker-b"]
         cluster.refresh()
         assert [group.name for group in cluster.status().groups] == ["broker-a", "broker-b"]
-        # The plan is the directory's from now on: nothing is missing, and all of it stops.
+        # The saved layout includes the new broker group, so `up` and `stop` cover it.
         again = json.loads(dledger("up", "--data", data, "--detach", "--json"))
         assert again["started"] == []
         said = dledger("topic", "extend", "--broker", "broker-b", nameserver=nameserver)

@@ -1,4 +1,4 @@
-"""`dledger consume`: committed is what was written out, whatever standard output is."""
+"""Tests that `dledger consume` commits only the messages it has written to stdout."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dledger import Admin, Message, Producer
 from dledger.testing import LocalCluster
 
 COUNT = 3000
-# A file that may grow to so many bytes is a disk that is full then.
+# Simulate a full disk with a file size limit.
 LIMITED = """
 import resource, sys
 from cli.main import main
@@ -31,11 +31,11 @@ def cluster() -> Iterator[LocalCluster]:
         yield started
 
 
-# Without Python's buffer a write may take a part, which is no error.
+# With unbuffered stdout, a write may be partial without raising an error.
 @pytest.mark.parametrize(
     ("more", "unbuffered"), [([], ""), (["--queue", "0"], "1")], ids=["share", "queue"]
 )
-def test_what_a_full_disk_did_not_take_comes_again(
+def test_messages_not_written_to_a_full_disk_are_redelivered(
     cluster: LocalCluster, tmp_path: Path, more: list[str], unbuffered: str
 ) -> None:
     topic = f"t{len(more)}"
@@ -82,7 +82,7 @@ def consume_words(cluster: LocalCluster, topic: str, *more: str) -> subprocess.P
     )
 
 
-def test_the_first_word_of_a_new_topic_is_printed(cluster: LocalCluster) -> None:
+def test_the_first_messages_of_a_new_topic_are_printed(cluster: LocalCluster) -> None:
     process = consume_words(cluster, "new", "--count", "2")
     with Admin(nameserver=cluster.nameserver) as admin:
         deadline = time.monotonic() + 30
@@ -96,10 +96,10 @@ def test_the_first_word_of_a_new_topic_is_printed(cluster: LocalCluster) -> None
     assert sorted(out.split()) == [b"first", b"second"], errors
 
 
-def test_each_run_goes_on_where_the_last_one_ended(cluster: LocalCluster) -> None:
+def test_each_run_resumes_where_the_previous_run_stopped(cluster: LocalCluster) -> None:
     cluster.create_topic("runs", queue_count=1)
     with Producer(nameserver=cluster.nameserver) as producer:
-        for number in range(4):  # so large that each is read by a pull of its own
+        for number in range(4):  # large enough that each needs its own pull
             producer.send(Message("runs", b"%d" % number + b"-" * 700_000))
     found = []
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""`dledger doctor`, `config show`, `message explain`, quotas and guard: real processes."""
+"""Tests of `doctor`, `config show`, `message explain`, `quota` and `consumer guard`."""
 
 from __future__ import annotations
 
@@ -54,26 +54,26 @@ def levels(report: Any) -> dict[str, str]:
     return worst
 
 
-def test_a_healthy_cluster_then_one_without_a_replica(cluster: LocalCluster) -> None:
+def test_doctor_passes_a_healthy_cluster_and_reports_a_dead_replica(cluster: LocalCluster) -> None:
     cluster.wait_settled(100)
     wait_until(lambda: len(registered(cluster)) == 3)
     report = run("doctor", "--data", str(cluster.directory))
     assert report["healthy"], report
     found = levels(report)
-    found.pop("disk")  # how full this machine's disk is does not matter here
+    found.pop("disk")  # depends on the disk usage of the test machine
     assert set(found.values()) == {"good"}, report
     victim = next(r.id for r in cluster.status().groups[0].replicas if r.role == "follower")
     cluster.kill(victim)
     report = run("doctor", "--data", str(cluster.directory), code=4)
     assert levels(report)["quorum"] == "problem"
-    # Without the data directory, the others name the one that is missing.
+    # Without the data directory, the missing replica is learned from its peers.
     report = run("doctor", "--nameserver", cluster.nameserver, code=4)
     assert levels(report)["quorum"] == "problem"
     cluster.start_one(victim)
     wait_until(lambda: all(r.answers for r in cluster.status().groups[0].replicas))
 
 
-def test_members_that_subscribe_to_different_things(cluster: LocalCluster) -> None:
+def test_doctor_reports_inconsistent_subscriptions(cluster: LocalCluster) -> None:
     with Admin(nameserver=cluster.nameserver) as admin:
         admin.create_topic("t")
         admin.create_group(GroupConfig(name="g", attributes={"subscription.guard": "warn"}))
@@ -89,7 +89,7 @@ def test_members_that_subscribe_to_different_things(cluster: LocalCluster) -> No
         assert "members of g" in text and "t a" in text and "t b" in text
 
 
-def test_without_a_nameserver_there_is_no_diagnosis(tmp_path: Path) -> None:
+def test_doctor_fails_without_a_nameserver(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-m", "cli", "doctor", "--nameserver", "127.0.0.1:1"],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
@@ -101,7 +101,7 @@ def test_without_a_nameserver_there_is_no_diagnosis(tmp_path: Path) -> None:
     assert b"no nameserver answers" in done.stderr
 
 
-def test_settings_of_running_replicas_and_of_files(cluster: LocalCluster) -> None:
+def test_config_show_reads_running_replicas_and_files(cluster: LocalCluster) -> None:
     status = cluster.status().groups[0]
     leader = status.replica(status.leader or "").address
     (settings,) = run("config", "show", "--nameserver", cluster.nameserver).values()
@@ -113,7 +113,7 @@ def test_settings_of_running_replicas_and_of_files(cluster: LocalCluster) -> Non
     assert run("config", "show", "--config", file)[file]["replica_id"] == "broker-a-0"
 
 
-def test_quotas_and_the_guard(cluster: LocalCluster) -> None:
+def test_quotas_and_the_subscription_guard_are_set_independently(cluster: LocalCluster) -> None:
     place = ("--nameserver", cluster.nameserver)
     with Admin(nameserver=cluster.nameserver) as admin:
         admin.create_topic("limited", queue_count=1)
@@ -141,9 +141,7 @@ def test_quotas_and_the_guard(cluster: LocalCluster) -> None:
         ["consumer", "clone", "--from-group", "absent", "--to-group", "other"],
     ],
 )
-def test_a_group_that_does_not_exist_is_not_one_without_lag(
-    cluster: LocalCluster, arguments: list[str]
-) -> None:
+def test_an_unknown_consumer_group_is_an_error(cluster: LocalCluster, arguments: list[str]) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-m", "cli", *arguments, "--nameserver", cluster.nameserver],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
@@ -155,7 +153,7 @@ def test_a_group_that_does_not_exist_is_not_one_without_lag(
     assert done.stderr.decode() == "error: no broker has consumer group absent\n"
 
 
-def test_a_message_is_explained(cluster: LocalCluster) -> None:
+def test_message_explain_shows_replicas_and_log_position(cluster: LocalCluster) -> None:
     with Admin(nameserver=cluster.nameserver) as admin:
         admin.create_topic("told", queue_count=1)
     with Producer(nameserver=cluster.nameserver) as producer:

@@ -1,4 +1,4 @@
-"""What commands have taken when they are asked to end; `produce` reads what `consume` writes."""
+"""Tests of `produce` and `consume`: shutdown on signals, JSON round trip and delays."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def start(cluster, *arguments, **streams):
         [*COMMAND, *arguments, "--nameserver", cluster.nameserver],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        bufsize=0,  # `communicate` does not look into a buffer
+        bufsize=0,  # `communicate` would miss buffered data
         **streams,
     )
 
@@ -43,7 +43,7 @@ def run(cluster, *arguments, data=b""):
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, -15)])
-def test_each_line_taken_from_a_pipe_is_stored(cluster, number, status):
+def test_every_line_read_before_a_signal_is_stored(cluster, number, status):
     topic = f"shipped-{number.name}"
     cluster.create_topic(topic, queue_count=1)
     reading, writing = os.pipe()
@@ -74,13 +74,13 @@ def test_each_line_taken_from_a_pipe_is_stored(cluster, number, status):
             writer.join(0.01)
     os.close(reading)
     os.close(writing)
-    assert left % 10 == 0  # no line was cut
+    assert left % 10 == 0  # no line was read partially
     assert stored(cluster, topic) == written - left // 10
     assert b"failed 0" in said
     assert shipper.returncode == status
 
 
-def test_a_line_that_is_never_finished_is_told(cluster):
+def test_a_partial_line_at_shutdown_is_reported_as_failed(cluster):
     cluster.create_topic("unfinished", queue_count=1)
     child = start(cluster, "produce", "unfinished", stdin=subprocess.PIPE)
     child.stdin.write(b"whole\nhal")
@@ -92,7 +92,7 @@ def test_a_line_that_is_never_finished_is_told(cluster):
     child.communicate()
 
 
-def test_consume_commits_what_it_has_printed_when_asked_to_end(cluster):
+def test_consume_commits_printed_messages_on_sigterm(cluster):
     cluster.create_topic("printed", queue_count=1)
     run(cluster, "produce", "printed", data=b"".join(b"%d\n" % n for n in range(20_000)))
     lines = []
@@ -106,7 +106,7 @@ def test_consume_commits_what_it_has_printed_when_asked_to_end(cluster):
     assert [int(line) for line in lines] == [*range(len(lines))]
 
 
-def test_what_one_prints_as_json_the_other_sends(cluster):
+def test_produce_accepts_the_json_output_of_consume(cluster):
     for topic in ("first", "second"):
         cluster.create_topic(topic, queue_count=1)
     options = ("--key", "k1", "--key", "k2", "--property", "colour=a=b", "--tag", "T")
@@ -128,7 +128,7 @@ def test_what_one_prints_as_json_the_other_sends(cluster):
     assert found[0][1][2:] == ["T", ["k1", "k2"], "a=b"]
 
 
-def test_a_delay_is_kept(cluster):
+def test_the_delay_option_delays_delivery(cluster):
     cluster.create_topic("later", queue_count=1)
     began = time.time()
     run(cluster, "produce", "later", "--delay", "2", data=b"x\n")

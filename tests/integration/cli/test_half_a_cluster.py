@@ -1,8 +1,9 @@
-"""Every command that asks a cluster, once with all broker groups and once with one of two down.
+"""Tests of cluster commands with both broker groups up and with one of them down.
+
+A command that misses a broker group it needs must name that group and exit with a nonzero code. To
+print each command's output, run:
 
     .venv/bin/python -m pytest -n 0 -s tests/integration/cli/test_half_a_cluster.py
-
-prints what each said. The rule: what reaches half of a cluster says so and does not exit with 0.
 """
 
 from __future__ import annotations
@@ -27,12 +28,11 @@ DONE, FAILED, UNKNOWN, VIOLATION = 0, 1, 3, 4
 
 @dataclass(frozen=True)
 class Command:
-    """A command line, and its exit code while one of two broker groups is down.
+    """A command line and its expected exit codes.
 
     Attributes:
-        half: 0 only if what the command is about does not need the other group.
-        whole: Its exit code while all serve.
-        stdin: What it reads.
+        half: Exit code with one broker group down; 0 only if that group is not needed.
+        whole: Exit code with both broker groups up.
     """
 
     line: str
@@ -41,7 +41,7 @@ class Command:
     stdin: bytes = b""
 
 
-# {id}: a message in broker-a. The order matters: a topic is created before it is deleted.
+# {id} is the ID of a message in broker-a. Order matters: a topic is created before it is deleted.
 COMMANDS = [
     Command("status --data {data}", VIOLATION),
     Command("status --nameserver {nameserver}", VIOLATION),
@@ -91,7 +91,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def fill(nameserver: str) -> str:
-    """Sends to both groups, one message of each becomes a dead letter; returns an id."""
+    """Send and dead-letter one message per broker group; return the first message ID."""
     with Admin(nameserver=nameserver) as admin:
         admin.create_topic("t", queue_count=1)
         queues = admin.queues("t")
@@ -108,14 +108,14 @@ def fill(nameserver: str) -> str:
     return sent[0].message_id
 
 
-def test_what_reaches_half_of_the_cluster_says_so(
+def test_commands_report_an_unreachable_broker_group(
     cluster: LocalCluster,
     tmp_path: Path,
     capfd: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("DLEDGER_NAMESERVER", cluster.nameserver)
-    monkeypatch.setattr("cli.main.app", get_command(app))  # made once, not for each command
+    monkeypatch.setattr("cli.main.app", get_command(app))  # build once, not for each command
     known = {"data": cluster.directory, "nameserver": cluster.nameserver}
     known["id"] = fill(cluster.nameserver)
     rows: list[tuple[str, int, int, str]] = []
@@ -145,7 +145,7 @@ def test_what_reaches_half_of_the_cluster_says_so(
     assert not wrong, "\n".join(wrong)
 
 
-def test_a_killed_group_is_named_too_and_one_that_is_gone_for_good_is_forgotten(
+def test_a_killed_broker_group_is_reported_and_can_be_forgotten(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
     cluster.start_one("broker-b-0")

@@ -1,4 +1,4 @@
-"""Whatever `dledger up` starts can be found and ended again, however it or its directory ends."""
+"""Tests that `dledger up` leaves no orphan processes, even if its directory is lost."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 
 
 def up(directory: Path, *more: str, **streams: int) -> subprocess.Popen[bytes]:
-    """Starts the command in a process of its own."""
+    """Start `dledger up` in a subprocess."""
     shape = ["--replicas", "1", "--port-base", str(free_port_base(3)), "--data", str(directory)]
     environment = {k: v for k, v in os.environ.items() if k != "DLEDGER_NAMESERVER"}
     return subprocess.Popen(
@@ -53,7 +53,7 @@ def running(directory: Path) -> list[str]:
     return sorted(found.folder.name for found in servers_in(directory))
 
 
-def test_processes_without_pid_files_and_without_a_plan(directory: Path) -> None:
+def test_processes_are_found_without_pid_files_or_a_layout(directory: Path) -> None:
     start(directory)
     pids = {path: path.read_text() for path in directory.glob("*/pid")}
     assert len(pids) == 2
@@ -69,7 +69,7 @@ def test_processes_without_pid_files_and_without_a_plan(directory: Path) -> None
     assert running(directory) == []
 
 
-def test_a_directory_that_is_moved_while_its_processes_run(directory: Path) -> None:
+def test_processes_are_stopped_after_their_directory_is_moved(directory: Path) -> None:
     start(directory)
     moved = directory.rename(directory.with_name("moved"))
     assert sorted(result.name for result in LocalCluster(moved).stop()) == [
@@ -78,7 +78,7 @@ def test_a_directory_that_is_moved_while_its_processes_run(directory: Path) -> N
     ]
 
 
-def test_down_beside_up(directory: Path) -> None:
+def test_down_during_up_stops_all_processes(directory: Path) -> None:
     with up(directory, "--detach", stdout=subprocess.DEVNULL) as starting:
         wait_until(lambda: running(directory) != [])
         assert run(["down", "--data", str(directory)]) == 0
@@ -86,7 +86,7 @@ def test_down_beside_up(directory: Path) -> None:
     assert running(directory) == []
 
 
-def test_a_closed_pipe_ends_the_cluster_with_the_command(directory: Path) -> None:
+def test_a_closed_stdout_pipe_stops_the_cluster(directory: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     with up(directory, stdout=writing) as command:
@@ -95,7 +95,7 @@ def test_a_closed_pipe_ends_the_cluster_with_the_command(directory: Path) -> Non
     assert running(directory) == []
 
 
-def test_ctrl_c_again_and_again(directory: Path) -> None:
+def test_repeated_ctrl_c_leaves_no_processes(directory: Path) -> None:
     with up(directory, stdout=subprocess.DEVNULL) as command:
         wait_until(lambda: len(running(directory)) == 2)
         for _ in range(2):
@@ -104,7 +104,7 @@ def test_ctrl_c_again_and_again(directory: Path) -> None:
     assert running(directory) == []
 
 
-def test_a_start_that_fails_in_the_middle(directory: Path) -> None:
+def test_a_partially_failed_start_leaves_no_processes(directory: Path) -> None:
     spec = ClusterSpec(replicas=1, port_base=free_port_base(3))
     (directory / "broker-a-0" / "broker.log").mkdir(parents=True)
     with pytest.raises(CommandError, match="cannot start broker-a-0"):
@@ -112,7 +112,7 @@ def test_a_start_that_fails_in_the_middle(directory: Path) -> None:
     assert running(directory) == []
 
 
-def test_what_was_asked_for_goes_before_a_variable(
+def test_an_explicit_option_overrides_the_environment(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DLEDGER_BROKER__STORE__FLUSH", "async")
@@ -124,5 +124,5 @@ def test_what_was_asked_for_goes_before_a_variable(
     cluster.stop()
     assert answer is not None
     assert {"store.flush=sync", "timing.drain_s=1.0"} <= set(bytes(answer.body).decode().split())
-    # A replica that is started again later is as the cluster was made.
+    # A restarted replica keeps the setting that the cluster was created with.
     assert "DLEDGER_BROKER__STORE__FLUSH" in cluster.plans()[-1].fixed

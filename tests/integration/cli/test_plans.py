@@ -1,4 +1,4 @@
-"""Plans and processes on a running cluster: its plan, its leader before a stop, who is down."""
+"""Tests of cluster plans, live settings, leadership transfer and process supervision."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield started
 
 
-def test_a_cluster_without_a_plan_prints_one(
+def test_cluster_show_derives_a_plan_from_a_running_cluster(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     assert run(["cluster", "show", "--nameserver", cluster.nameserver]) == 0
@@ -71,7 +71,7 @@ def test_settings_of_a_running_group_are_changed_and_reset(
     assert "cannot be changed while" in capsys.readouterr().err
 
 
-def test_the_leadership_goes_only_from_who_has_it(
+def test_transfer_leader_from_a_follower_does_nothing(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["group", "transfer-leader", "broker-a", "--nameserver", cluster.nameserver]
@@ -80,12 +80,12 @@ def test_the_leadership_goes_only_from_who_has_it(
     assert run([*command, "--from", other]) == 0
     assert f"led by {leader}" in capsys.readouterr().out
     assert cluster.leader() == leader
-    # Again if a busy machine took too long for it.
+    # Retry, since the transfer can time out on a busy machine.
     wait_until(lambda: run([*command, "--from", leader]) == 0)
     wait_until(lambda: cluster.leader() not in (None, leader))
 
 
-def test_who_is_down_is_shown_although_no_nameserver_knows_it(
+def test_status_shows_a_dead_replica_that_is_no_longer_registered(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     leader = wait_leader(cluster)
@@ -94,7 +94,7 @@ def test_who_is_down_is_shown_although_no_nameserver_knows_it(
 
     def shown() -> dict[str, bool]:
         capsys.readouterr()
-        # 4: while nobody leads
+        # Exit code 4 means that there is no leader yet.
         assert run(["status", "--nameserver", cluster.nameserver, "--json"]) in (0, 4)
         [group] = json.loads(capsys.readouterr().out)["groups"]
         return {replica["id"]: replica["alive"] for replica in group["replicas"]}
@@ -107,13 +107,13 @@ def test_who_is_down_is_shown_although_no_nameserver_knows_it(
         cluster.start_one(left)
 
 
-def test_who_was_removed_says_that_another_start_does_not_help(
+def test_a_removed_replica_exits_with_a_permanent_failure(
     cluster: LocalCluster,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """systemd would start it again and again. And no plan that still names it brings it back."""
+    """The exit code stops systemd's restarts; a stale plan does not restore the replica."""
     capsys.readouterr()
     assert run(["cluster", "show", "--nameserver", cluster.nameserver]) == 0
     (tmp_path / "dledger.toml").write_text(capsys.readouterr().out)
@@ -130,7 +130,7 @@ def test_who_was_removed_says_that_another_start_does_not_help(
 
     def shown() -> list[str]:
         capsys.readouterr()
-        assert run(["status", "--json"]) in (0, 4)  # 4: while nobody leads
+        assert run(["status", "--json"]) in (0, 4)  # 4: no leader yet
         [group] = json.loads(capsys.readouterr().out)["groups"]
         return [replica["id"] for replica in group["replicas"]]
 
@@ -138,7 +138,7 @@ def test_who_was_removed_says_that_another_start_does_not_help(
     assert len(shown()) == 2
 
 
-def test_what_ends_is_started_again_after_a_pause(tmp_path: Path) -> None:
+def test_a_crashed_process_is_restarted_after_a_delay(tmp_path: Path) -> None:
     home = tmp_path / "nameserver-0"
     process = ProcessPlan(
         name="nameserver-0",
@@ -186,7 +186,7 @@ def replica(number: int, *, answers: bool) -> ReplicaStatus:
         ((0, 1), "whether they reach each other at h0:2, h1:2, h2:2"),
     ],
 )
-def test_why_nobody_leads_yet(answering: tuple[int, ...], text: str) -> None:
+def test_a_missing_leader_is_explained(answering: tuple[int, ...], text: str) -> None:
     replicas = tuple(replica(number, answers=number in answering) for number in range(3))
     group = GroupStatus(name="broker-a", term=1, leader=None, replicas=replicas)
     assert text in describe_leader(group, {"r0"})

@@ -1,4 +1,4 @@
-"""`dledger replica rebuild --config` removes no replica that it would not give its new life."""
+"""Tests of `dledger replica rebuild` with `--config` and `--prepare`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.ports import free_port_base
 from tests.support.process_cluster import followers, wait_leader
 
 
-def test_neither_one_that_runs_nor_one_whose_data_is_elsewhere(
+def test_rebuild_rejects_a_running_replica_or_a_wrong_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -50,7 +50,7 @@ def test_neither_one_that_runs_nor_one_whose_data_is_elsewhere(
         assert not (tmp_path / "data").exists()
 
 
-def test_a_replica_that_lost_its_volume_is_prepared_for_whoever_starts_it(
+def test_prepare_lets_a_replica_rejoin_after_losing_its_volume(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     spec = ClusterSpec(port_base=free_port_base(12))

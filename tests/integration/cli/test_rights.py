@@ -1,4 +1,4 @@
-"""Every command as a user with each role, and as one without any right."""
+"""Tests of CLI commands run with each role and without any permission."""
 
 import re
 
@@ -11,7 +11,8 @@ from dledger import Admin, Message, Producer
 from dledger.access.credentials import Credentials, write_credentials
 from tests.support.rights import cluster_with_users
 
-# What each role is for, and must be able to do with it alone. `ID` is a message's.
+# Commands that each role must allow on its own. `ID` stands for an offset message ID and `KEY` for
+# a message ID.
 WORKS = {
     "monitor": [
         "status",
@@ -72,7 +73,7 @@ WORKS = {
     ],
 }
 
-# What is refused to a user without rights, and the right that it names.
+# Commands denied to a user without permissions, and the permission each error names.
 LACKS = {
     "status": "Get on Cluster:*",
     "doctor": "Get on Cluster:*",
@@ -114,7 +115,7 @@ def rights(tmp_path_factory):
 
 @pytest.fixture
 def dledger(rights, monkeypatch, capfd, tmp_path):
-    """Runs a command as a user; returns what it prints."""
+    """Return a function that runs a command as a user and returns its output."""
     monkeypatch.setenv("DLEDGER_NAMESERVER", rights.nameserver)
     lines = tmp_path / "lines"
     lines.write_text("one\n")
@@ -134,7 +135,7 @@ def dledger(rights, monkeypatch, capfd, tmp_path):
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_a_role_is_enough_for_its_task(rights, dledger, role):
+def test_a_role_is_sufficient_for_its_commands(rights, dledger, role):
     rights.user(role)
     prefix = " --prefix orders" if ROLES[role].under else ""
     dledger("own", f"acl grant {role} --role {role}{prefix}")
@@ -145,14 +146,14 @@ def test_a_role_is_enough_for_its_task(rights, dledger, role):
 
 
 @pytest.mark.parametrize("line", LACKS)
-def test_a_refusal_names_the_missing_right(rights, dledger, line):
+def test_a_denial_names_the_missing_permission(rights, dledger, line):
     if "nobody" not in rights.known:
         rights.user("nobody")
     said = dledger("nobody", line, code=ExitCode.FAILED)
     assert re.search(rf"user nobody needs .*{re.escape(LACKS[line])}", said), said
 
 
-def test_a_user_whom_nobody_knows_hears_that(rights, dledger):
+def test_an_unknown_user_gets_an_authentication_error(rights, dledger):
     stranger = Credentials(access_key="stranger", secret_key="some secret")
     write_credentials(rights.file("stranger"), stranger)
     for line in ("topic list", "consume orders --group g", "produce orders", "status", "doctor"):

@@ -1,4 +1,4 @@
-"""Commands in this process on an embedded cluster: deleting topics, replaying dead letters."""
+"""Tests of `topic delete` and the `dlq` commands against an embedded cluster."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def where(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     ("answer", "code"),
     [("n\n", 130), ("\n", 130), ("other\n", 130), ("y\n", 0), ("Yes\n", 0), ("", 0)],
 )
-def test_a_topic_is_deleted_unless_the_answer_is_no(
+def test_a_topic_is_deleted_unless_the_prompt_is_declined(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -46,7 +46,7 @@ def test_a_topic_is_deleted_unless_the_answer_is_no(
     assert run(["topic", "show", "t"]) == (1 if code == 0 else 0)
 
 
-def test_a_part_that_is_replayed_again_does_not_set_the_place_back(
+def test_a_partial_second_replay_does_not_rewind_the_replay_offset(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.create_topic("failing", queue_count=1)

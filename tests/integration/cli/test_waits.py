@@ -1,4 +1,4 @@
-"""A command that has to wait says why: a full disk looks like an empty topic otherwise."""
+"""Tests of CLI commands that must wait for a full disk, an election or a slow replica."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.fake_broker import FakeReplica
 from tests.support.fake_cluster import FakeCluster
 
 
-def test_a_full_disk_is_named_by_whoever_waits(
+def test_waiting_commands_report_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[str] = []
@@ -66,10 +66,10 @@ def test_a_full_disk_is_named_by_whoever_waits(
 
 @pytest.mark.parametrize("timeout_s", [0.0, 1.0])
 @pytest.mark.usefixtures("capfd", "steady_time")
-def test_an_election_is_not_taken_for_an_empty_topic(
+def test_an_election_is_not_mistaken_for_an_empty_topic(
     monkeypatch: pytest.MonkeyPatch, timeout_s: float
 ) -> None:
-    """Nobody leads for longer than --timeout, and then the first answer takes a moment."""
+    """The election outlasts --timeout, and the first pull response is then delayed."""
     pull = FakeReplica._on_pull_message
     pulls = 0
 
@@ -101,10 +101,10 @@ def test_an_election_is_not_taken_for_an_empty_topic(
     asyncio.run(run())
 
 
-def test_one_pause_of_the_machine_makes_no_group_unreachable(
+def test_one_probe_timeout_does_not_mark_a_broker_group_unreachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Commands look first which groups can be reached, with little time for each replica."""
+    """Commands first probe the broker groups, with a short timeout for each replica."""
     probe = PartialSession._probe
     failed: list[str] = []
 

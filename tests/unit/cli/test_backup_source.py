@@ -1,4 +1,4 @@
-"""Which replica `dledger backup` reads."""
+"""Tests of the choice and validation of the source replica in `dledger backup`."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -23,7 +23,7 @@ def settings(name):
 
 @pytest.fixture
 def running(monkeypatch):
-    """Whom one can ask: `a` leads."""
+    """Return the runtime info of the reachable replicas; `a` is the leader."""
     found = {
         name: {
             "raftServing": str(name == "a").lower(),
@@ -49,17 +49,17 @@ def test_an_earlier_backup_is_continued_from_the_same_replica(running):
     assert source("") == "a"
     assert source("b") == "b"
     del running["b"]
-    assert source("b") == "a"  # and the backup says that it cannot be continued
+    assert source("b") == "a"  # the backup then reports that it cannot continue
 
 
-def test_without_a_leader_nobody_knows_what_was_acknowledged(running):
+def test_a_backup_requires_a_leader(running):
     del running["a"]
     with pytest.raises(CommandError, match="no leader"):
         source("b")
 
 
-def test_a_leader_that_has_just_lost_the_others_is_waited_for(running, monkeypatch, tmp_path):
-    """And one that stays needs no rescue."""
+def test_a_survivor_backup_waits_for_the_leader_to_step_down(running, monkeypatch, tmp_path):
+    """The backup is rejected if the leader does not step down."""
     now = [0.0]
 
     def sleep(seconds):
@@ -81,7 +81,7 @@ def test_a_leader_that_has_just_lost_the_others_is_waited_for(running, monkeypat
 
 
 @pytest.mark.parametrize("others", ["unreachable", "in a later term"])
-def test_a_leader_that_no_majority_confirms_is_refused(running, others):
+def test_a_leader_that_no_majority_confirms_is_rejected(running, others):
     for name in "bc":
         if others == "unreachable":
             del running[name]
@@ -100,7 +100,7 @@ def test_a_leader_that_was_added_later_is_found(running):
 
 @pytest.fixture
 def back_up(monkeypatch, tmp_path):
-    """Runs `dledger backup` on the machine of `b`; returns the arguments of the copy."""
+    """Return a function that runs `dledger backup` on `b` and returns the copy options."""
 
     def run():
         taken = {}
@@ -133,7 +133,7 @@ def test_the_reported_time_precedes_the_commit_index(running, back_up, monkeypat
     assert taken["commit_index"] == 7
 
 
-def test_a_follower_with_a_long_but_divergent_log_is_refused(running, back_up, monkeypatch):
+def test_a_follower_with_a_long_but_divergent_log_is_rejected(running, back_up, monkeypatch):
     running["b"].update(durableIndex="9", commitIndex="5")
     monkeypatch.setattr(backup, "SETTLE_S", -1.0)
     with pytest.raises(CommandError, match="too far behind"):

@@ -1,4 +1,4 @@
-"""`dledger cert`: what it writes, for whom, and what it says of files."""
+"""Tests of `dledger cert`: created files, their permissions and `cert show` output."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def shown(capsys, *files) -> list[dict]:
     return json.loads(capsys.readouterr().out)
 
 
-def test_an_authority_and_certificates_for_a_plan_of_hosts(tmp_path, capsys):
+def test_create_writes_a_ca_and_server_and_client_certificates(tmp_path, capsys):
     directory = tmp_path / "certificates"
     command = ["cert", "create", "mq-1.example,10.0.0.1", "mq-2.example", "--client", "shop"]
     assert run([*command, "--dir", str(directory)]) == 0
@@ -39,7 +39,7 @@ def test_an_authority_and_certificates_for_a_plan_of_hosts(tmp_path, capsys):
     ssl.create_default_context(cafile=directory / "ca.pem")
 
 
-def test_the_same_command_renews_and_keeps_the_authority(tmp_path, capsys):
+def test_repeating_create_renews_the_certificate_and_keeps_the_ca(tmp_path, capsys):
     command = ["cert", "create", "mq", "--dir", str(tmp_path), "--days", "7"]
     assert run(command) == 0
     authority, certificate = ((tmp_path / name).read_bytes() for name in ("ca.pem", "mq.pem"))
@@ -62,14 +62,14 @@ def test_the_same_command_renews_and_keeps_the_authority(tmp_path, capsys):
         (["not a host"], "must be an ASCII host name"),
     ],
 )
-def test_what_cannot_be_made_is_refused_before_anything_is(tmp_path, capsys, arguments, text):
+def test_invalid_hosts_are_rejected_before_any_file_is_written(tmp_path, capsys, arguments, text):
     directory = tmp_path / "certificates"
     assert run(["cert", "create", *arguments, "--dir", str(directory)]) == ExitCode.USAGE
     assert text in capsys.readouterr().err
     assert not directory.exists()
 
 
-def test_an_expired_certificate_is_named(tmp_path, capsys):
+def test_show_reports_an_expired_certificate(tmp_path, capsys):
     path = Certificates(tmp_path).file(days=EXPIRED_DAYS)
     assert run(["cert", "show", str(path)]) == ExitCode.FAILED
     out, err = capsys.readouterr()
@@ -77,7 +77,7 @@ def test_an_expired_certificate_is_named(tmp_path, capsys):
     assert str(path) in err
 
 
-def test_a_file_without_a_certificate_is_no_certificate(tmp_path, capsys):
+def test_show_rejects_a_file_with_only_a_private_key(tmp_path, capsys):
     path = tmp_path / "key.pem"
     path.write_bytes(Certificates(tmp_path).authority.key)
     assert run(["cert", "show", str(path)]) == ExitCode.USAGE

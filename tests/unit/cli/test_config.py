@@ -1,4 +1,4 @@
-"""`dledger config set` where only some broker groups take the change."""
+"""Tests of `dledger config set` when only some broker groups accept the change."""
 
 from types import SimpleNamespace
 
@@ -12,7 +12,7 @@ from dledger.codes import ResponseCode
 
 @pytest.fixture
 def refusing(monkeypatch):
-    """Two broker groups; those in the set refuse."""
+    """Fake two broker groups and return the set of addresses that reject changes."""
     refusing = set()
 
     def call(address, *_args, **_options):
@@ -24,19 +24,19 @@ def refusing(monkeypatch):
     return refusing
 
 
-def test_a_change_that_the_first_group_refuses_is_not_made(refusing, capsys):
+def test_rejection_by_the_first_broker_group_changes_nothing(refusing, capsys):
     refusing.add("a:1")
     assert run(["config", "set", "store.retention_hours=2d"]) == 1
     assert "already changed" not in capsys.readouterr().err
 
 
-def test_a_change_that_a_later_group_refuses_is_partly_made(refusing, capsys):
+def test_rejection_by_a_later_broker_group_reports_a_partial_change(refusing, capsys):
     refusing.add("b:1")
     assert run(["config", "set", "store.retention_hours=2d"]) == 3
     assert "already changed at a:1" in capsys.readouterr().err
 
 
-def test_groups_that_were_not_reached_leave_a_change_partly_made(refusing, monkeypatch):
+def test_an_unreachable_broker_group_reports_a_partial_change(refusing, monkeypatch):
     def leaders(*_args, changes, **_options):
         runner.note_missing({"broker-b": "it is down"}, changes=changes)
         return ["a:1"]

@@ -1,4 +1,4 @@
-"""What commands print: users' text stays text, and no stream or folder ends in a traceback."""
+"""Tests of CLI output: escaping of user text, closed streams and unusable paths."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ODD = "[red]a\x1b[31m\x9b1mb\n"
 
 @pytest.mark.parametrize("rows", [1, 300])
 @pytest.mark.parametrize("terminal", [False, True])
-def test_markup_and_escape_codes_are_shown_and_not_obeyed(
+def test_markup_and_escape_codes_are_printed_literally(
     rows: int,
     terminal: bool,
     capsys: pytest.CaptureFixture[str],
@@ -40,7 +40,7 @@ def test_markup_and_escape_codes_are_shown_and_not_obeyed(
     assert "\x9b" not in text
 
 
-def test_a_table_for_programs_is_as_wide_as_its_text(
+def test_a_piped_table_is_not_wrapped_or_truncated(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
@@ -53,7 +53,7 @@ def test_a_table_for_programs_is_as_wide_as_its_text(
     ]
 
 
-def test_an_error_of_a_broker_is_text_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_escape_codes_in_error_messages_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["topic", "show", "t", "--nameserver", "\x1b[31m:x"]) == 2
     assert "\x1b" not in capsys.readouterr().err
 
@@ -72,7 +72,7 @@ def test_an_error_of_a_broker_is_text_too(capsys: pytest.CaptureFixture[str]) ->
         ("FORCE_COLOR=1 {dledger} --help | grep -c $(printf '\\033')", 1, ""),
     ],
 )
-def test_closed_streams_deleted_folders_and_odd_paths(
+def test_closed_streams_and_bad_paths_cause_no_traceback(
     tmp_path: Path, shell: str, code: int, text: str
 ) -> None:
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""What `dledger consumer reset --to` takes."""
+"""Tests of the parsing of `dledger consumer reset --to`."""
 
 import pytest
 import typer
@@ -17,12 +17,12 @@ from dledger.model import ConsumeFrom
         ("42", Offset(42)),
     ],
 )
-def test_places_times_and_offsets(text, target):
+def test_keywords_timestamps_and_offsets_are_parsed(text, target):
     assert parse_target(text, has_queue=True) == target
 
 
 @pytest.mark.parametrize("text", ["", "soon", "-5", "12x", "2026-13-01", "9" * 20])
-def test_nonsense(text):
+def test_invalid_targets_are_rejected(text):
     with pytest.raises(typer.BadParameter):
         parse_target(text, has_queue=True)
 

@@ -1,4 +1,4 @@
-"""A checker that has never failed checks nothing: one bad history for each anomaly."""
+"""Tests of the `dledger demo` checker, with one bad history for each anomaly."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cli.commands.demo import compare
         pytest.param([0], [0], [0, 7], (2, 0, 0, 0, 1, True), id="phantom"),
     ],
 )
-def test_compare(
+def test_compare_counts_each_kind_of_anomaly(
     sent: list[int],
     acknowledged: list[int],
     consumed: list[int],

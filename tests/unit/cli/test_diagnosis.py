@@ -1,4 +1,4 @@
-"""What the doctor finds wrong, from made-up answers."""
+"""Tests of the `dledger doctor` checks, using synthetic replica responses."""
 
 from dataclasses import replace
 
@@ -45,7 +45,7 @@ def bad(replicas, known=None, differences=None):
     return {(f.check, f.level): f.text for f in findings if f.level > Level.GOOD}
 
 
-def test_a_healthy_cluster():
+def test_a_healthy_cluster_passes_all_checks():
     findings = diagnose(routes(), healthy(), {})
     assert worst(findings) is Level.GOOD
     wanted = {
@@ -62,14 +62,14 @@ def test_a_healthy_cluster():
     assert {f.check for f in findings} == wanted | {"subscriptions"}
 
 
-def test_one_silent_replica_of_three_is_a_problem_of_five_a_warning():
+def test_one_replica_down_is_a_problem_with_three_a_warning_with_five():
     found = bad([replica(0, leader=True), replica(1), replica(2, silent=True)])
     assert "2 of 3 replicas answer, silent: h:2" in found["quorum", Level.PROBLEM]
     five = [replica(0, leader=True), *(replica(n) for n in (1, 2, 3)), replica(4, silent=True)]
     assert ("quorum", Level.WARNING) in bad(five, routes(numbers=range(4)))
 
 
-def test_who_catches_up_does_not_count():
+def test_learners_do_not_count_toward_the_quorum():
     members = "broker-a-0=h:0;broker-a-1=h:1;broker-a-2=h:2;broker-a-3=h:3"
     leader = replica(0, leader=True, raftMembers=members, raftLearners="broker-a-3")
     all_voters = [leader, replica(1), replica(2)]
@@ -78,64 +78,64 @@ def test_who_catches_up_does_not_count():
     text = bad([*all_voters, replica(3, silent=True)], known)["quorum", Level.WARNING]
     assert "3 of 3 replicas answer, 1 more are catching up" in text
     assert "silent: h:3" in text
-    # Three of four would be a majority; but it is two of three.
+    # Three of four replicas respond, but only two of the three voters.
     found = bad([leader, replica(1), replica(2, silent=True), replica(3)], known)
     assert "2 of 3 replicas answer" in found["quorum", Level.PROBLEM]
 
 
-def test_no_leader():
+def test_a_missing_leader_is_a_problem():
     found = bad([replica(n) for n in range(3)])
     assert "nobody serves" in found["leader", Level.PROBLEM]
 
 
-def test_of_two_that_believe_to_lead_the_newer_one_counts():
+def test_the_leader_with_the_higher_term_takes_precedence():
     both = [replica(0, leader=True, raftTerm=2), replica(1, leader=True), replica(2)]
     assert "names h:0 as the leader, it is h:1" in bad(both)["route", Level.PROBLEM]
     assert ("route", Level.PROBLEM) not in bad(both, routes(leader=1))
 
 
-def test_a_follower_that_no_nameserver_knows():
+def test_an_unregistered_follower_is_a_warning():
     found = bad(healthy(), routes(numbers=(0, 1)))
     assert "does not know broker-a-2" in found["route", Level.WARNING]
 
 
-def test_a_nameserver_that_is_down():
+def test_an_unreachable_nameserver_is_a_problem():
     found = bad(healthy(), {**routes(), "ns:2": None})
     assert found == {("nameserver", Level.PROBLEM): "ns:2 does not answer"}
 
 
-def test_a_replica_that_is_behind():
+def test_a_lagging_replica_is_a_warning():
     late = [replica(0, leader=True, commitIndex=50_000), replica(1, appliedIndex=49_999)]
     found = bad([*late, replica(2, appliedIndex=7)])
     assert "broker-a-2 is 49993 entries behind" in found["lag", Level.WARNING]
 
 
-def test_disks():
+def test_full_and_nearly_full_disks_are_reported():
     found = bad([replica(0, leader=True), replica(1, diskFull="true"), replica(2)])
     assert "the disk of broker-a-1 is full" in found["disk", Level.PROBLEM]
     found = bad([replica(0, leader=True, commitLogDiskRatio=0.9), replica(1), replica(2)])
     assert "the disk of broker-a-0 is 90% full" in found["disk", Level.WARNING]
 
 
-def test_clocks_that_are_apart():
+def test_clock_skew_is_a_warning():
     found = bad([replica(0, leader=True), replica(1, wallClockMs=1_700_000_002_000), replica(2)])
     assert "clocks are 2000 ms apart" in found["clocks", Level.WARNING]
     assert "broker-a-1" in found["clocks", Level.WARNING]
 
 
-def test_versions_that_differ():
+def test_mixed_versions_are_a_warning():
     found = bad([replica(0, leader=True), replica(1, programVersion="0.2.0"), replica(2)])
     assert "0.1.0: broker-a-0, broker-a-2; 0.2.0: broker-a-1" in found["versions", Level.WARNING]
 
 
-def test_certificates_that_end_soon():
+def test_expiring_certificates_are_a_warning():
     good = [replica(0, leader=True, certificateDaysLeft=90), replica(1, certificateDaysLeft="")]
     assert bad([*good, replica(2)]) == {}
     found = bad([*good, replica(2, certificateDaysLeft=20)])
     assert "broker-a-2: 20 days" in found["certificates", Level.WARNING]
 
 
-def test_a_group_that_is_upgraded_may_go_back_until_all_are():
+def test_the_feature_level_is_reported_during_and_after_an_upgrade():
     def level(replicas):
         [text] = [f.text for f in diagnose(routes(), replicas, {}) if f.check == "level"]
         return text
@@ -153,11 +153,11 @@ def test_subscriptions_that_differ_show_one_member_of_each_kind():
     assert found["subscriptions", Level.PROBLEM].endswith("different things: c1: t a; c2: t b")
 
 
-def test_nobody_at_all():
+def test_a_cluster_without_brokers_is_a_problem():
     assert ("brokers", Level.PROBLEM) in bad([], {NS: {}})
 
 
-def test_a_replica_that_lets_nobody_look_is_not_called_silent():
+def test_a_replica_that_denies_access_is_not_reported_as_down():
     why = "user mon needs Get on Cluster:*"
     hidden = replace(replica(2, silent=True), refusal=why)
     found = bad([replica(0, leader=True), replica(1), hidden])
@@ -165,7 +165,7 @@ def test_a_replica_that_lets_nobody_look_is_not_called_silent():
     assert Level.PROBLEM not in {level for _, level in found}
 
 
-def test_a_nameserver_that_lets_nobody_look_is_not_called_silent():
+def test_a_nameserver_that_denies_access_is_not_reported_as_down():
     known = {**routes(), "ns:2": None}
     findings = diagnose(known, healthy(), {}, unwelcome={"ns:2": "no user is named"})
     [found] = [finding for finding in findings if finding.level > Level.GOOD]
@@ -173,13 +173,13 @@ def test_a_nameserver_that_lets_nobody_look_is_not_called_silent():
     assert found.text == "ns:2 does not let you look: no user is named"
 
 
-def test_whoever_leads_may_be_one_that_lets_nobody_look():
+def test_no_visible_leader_is_a_warning_if_a_replica_denies_access():
     hidden = replace(replica(0, silent=True), refusal="no")
     found = bad([hidden, replica(1), replica(2)])
     assert ("leader", Level.WARNING) in found
 
 
-def test_settings_that_whoever_leads_decides():
+def test_differing_leader_applied_settings_are_a_problem():
     replicas = [
         replace(each, settings={"store.retention_hours": hours, "digest_entries": "1000"})
         for each, hours in zip(healthy(), ("72.0", "1.0", "72.0"), strict=True)
@@ -191,7 +191,7 @@ def test_settings_that_whoever_leads_decides():
     assert "digest" not in text
 
 
-def test_a_replica_that_answers_but_does_not_follow_the_leader_does_not_count():
+def test_a_replica_not_following_the_leader_is_outside_the_quorum():
     following = [replica(n, leader=not n, raftLeader="broker-a-0") for n in range(3)]
     assert bad(following) == {}
     found = bad([*following[:2], replica(2, raftLeader="")])
@@ -203,12 +203,12 @@ def test_a_removed_replica_that_still_runs_is_not_a_voter():
     assert "2 of 2 replicas" in bad([leader, replica(1), replica(2)])["quorum", Level.WARNING]
 
 
-def test_nothing_is_reported_as_good_about_a_group_that_does_not_answer():
+def test_no_check_passes_for_an_unreachable_broker_group():
     findings = diagnose(routes(), [replica(n, silent=True) for n in range(3)], {})
     assert {f.check for f in findings if f.level is Level.GOOD} == {"nameserver"}
 
 
-def test_the_version_of_a_silent_replica_is_unknown():
+def test_the_version_of_an_unreachable_replica_is_unknown():
     found = bad([replica(0, leader=True), replica(1), replica(2, silent=True)])
     assert "unknown: h:2" in found["versions", Level.WARNING]
 

@@ -1,3 +1,5 @@
+"""Tests of the local cluster layout: ports, saved files and changes of topology."""
+
 from __future__ import annotations
 
 import json
@@ -18,7 +20,7 @@ from cli.cluster.local_files import (
 from cli.errors import CommandError, ExitCode, UsageError
 
 
-def test_ports_follow_one_another() -> None:
+def test_ports_are_assigned_consecutively() -> None:
     layout = plan(ClusterSpec(groups=2, replicas=3, nameservers=2, port_base=9000))
     assert layout.nameserver_addresses == "127.0.0.1:9000;127.0.0.1:9001"
     ports = [
@@ -47,13 +49,13 @@ def test_ports_follow_one_another() -> None:
         ({"port_base": 65_530}, "--port-base"),
     ],
 )
-def test_impossible_clusters(values: dict[str, int], text: str) -> None:
+def test_invalid_cluster_specs_are_rejected(values: dict[str, int], text: str) -> None:
     with pytest.raises(UsageError, match=text) as caught:
         ClusterSpec(**values)  # type: ignore[arg-type]
     assert caught.value.exit_code == ExitCode.USAGE
 
 
-def test_plan_survives_on_disk_and_brokers_accept_their_configuration(tmp_path: Path) -> None:
+def test_a_saved_layout_round_trips_and_has_valid_broker_configs(tmp_path: Path) -> None:
     spec = ClusterSpec(port_base=9000, settings={"store": {"segment_bytes": 65536}})
     save_layout(tmp_path / "data", plan(spec))
     layout = load_layout(tmp_path / "data")
@@ -68,7 +70,7 @@ def test_plan_survives_on_disk_and_brokers_accept_their_configuration(tmp_path: 
     assert config.store.segment_bytes == 65536
 
 
-def test_one_more_group_follows_and_leaves_the_others_alone(tmp_path: Path) -> None:
+def test_adding_a_broker_group_leaves_existing_groups_unchanged(tmp_path: Path) -> None:
     first = plan(ClusterSpec(replicas=3, port_base=9000))
     save_layout(tmp_path, first)
     edited = tmp_path / "broker-a-0" / "broker.toml"
@@ -104,7 +106,7 @@ def test_a_new_replica_shares_the_address_of_its_group(tmp_path: Path) -> None:
     assert new.id == "broker-a-0"
     save_layout(tmp_path, layout, new_replicas=[new.id])
     assert shared(new.id) == "127.0.0.2:9001", "although nobody listens on 9001 any more"
-    for number in range(3):  # somebody does without
+    for number in range(3):  # the operator removes the shared address
         path = tmp_path / f"broker-a-{number}" / "broker.toml"
         lines = path.read_text().splitlines(keepends=True)
         path.write_text("".join(line for line in lines if "shared_address" not in line))
@@ -124,7 +126,7 @@ def test_a_moved_and_a_copied_directory_use_their_own_data(tmp_path: Path, noted
     save_layout(original, layout)
     for _, replica in layout.replicas():
         (original / replica.id / "log").mkdir()
-    elsewhere = tmp_path / "disk" / "broker-a-2"  # on purpose
+    elsewhere = tmp_path / "disk" / "broker-a-2"  # deliberately outside the cluster directory
     (elsewhere / "log").mkdir(parents=True)
     edited = original / "broker-a-2" / "broker.toml"
     text = edited.read_text().replace(str(original / "broker-a-2"), str(elsewhere))
@@ -152,7 +154,7 @@ def test_a_moved_and_a_copied_directory_use_their_own_data(tmp_path: Path, noted
     assert load_layout(moved) == layout
 
 
-def test_unusable_plans(tmp_path: Path) -> None:
+def test_unreadable_and_unwritable_layouts_are_reported(tmp_path: Path) -> None:
     assert load_layout(tmp_path) is None
     layout_path(tmp_path).write_text("{")
     with pytest.raises(CommandError, match="not a cluster plan"):
@@ -171,7 +173,7 @@ def test_an_older_plan_gets_ports_for_grpc_and_keeps_the_others(tmp_path: Path) 
     spec = ClusterSpec(replicas=3, port_base=9000)
     save_layout(tmp_path, plan(spec))
     content = json.loads(layout_path(tmp_path).read_bytes())
-    for replica in content["groups"][0]["replicas"]:  # as they were before there was gRPC
+    for replica in content["groups"][0]["replicas"]:  # the format of versions without gRPC
         del replica["grpc_port"]
         toml = tmp_path / replica["id"] / "broker.toml"
         lines = [line for line in toml.read_text().splitlines() if "grpc_port" not in line]

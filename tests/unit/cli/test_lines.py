@@ -1,3 +1,5 @@
+"""Tests of splitting CLI input into lines and of tracking line numbers."""
+
 from __future__ import annotations
 
 import pytest
@@ -32,7 +34,7 @@ def split(chunks: list[bytes], limit: int = 100) -> list[bytes | None]:
         pytest.param([b"1\n123", b"456"], [b"1", None], id="too long at the end"),
     ],
 )
-def test_split(chunks: list[bytes], lines: list[bytes | None]) -> None:
+def test_chunks_are_split_into_lines(chunks: list[bytes], lines: list[bytes | None]) -> None:
     assert split(chunks, 5) == lines
 
 
@@ -48,7 +50,7 @@ def test_any_split_of_the_bytes_gives_the_same_lines(
     assert split([c for c in chunks if c]) == expected
 
 
-def test_line_set_joins_neighbours_and_is_bounded() -> None:
+def test_line_set_merges_adjacent_numbers_and_is_bounded() -> None:
     lines = LineSet(ranges_max=2)
     for number in (1, 2, 3, 7, 8, 20):
         lines.add(number)

@@ -1,4 +1,4 @@
-"""Changing a group from outside: what is reported is what a majority has confirmed."""
+"""Tests that the CLI reports a membership change only after it is committed."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ THREE = group_of("a", "b", "c")
 
 
 class Group:
-    """A group whose leader answers late: a change is under way for a few questions."""
+    """A fake broker group whose membership changes stay pending for several polls."""
 
     def __init__(self, outcome: Callable[[Configuration], Configuration], questions: float) -> None:
         self.known = THREE
-        self._outcome = outcome  # what the change under way ends as
+        self._outcome = outcome  # maps the pending change to the final configuration
         self._questions = questions
         self._pending: Configuration | None = None
 
@@ -64,7 +64,7 @@ def members(outcome: Any, questions: float = 3) -> GroupMembers:
     return GroupMembers(Group(outcome, questions), "g")  # type: ignore[arg-type]
 
 
-def test_a_change_that_was_committed_late_is_done(tmp_path: Path) -> None:
+def test_a_change_that_commits_late_succeeds(tmp_path: Path) -> None:
     assert members(committed).remove("b").member("b") is None
     joined = members(committed).join("d", "h:1", "h:2", tmp_path)
     assert joined.incarnation == 1
@@ -73,7 +73,7 @@ def test_a_change_that_was_committed_late_is_done(tmp_path: Path) -> None:
     assert prepared.configuration.member("d") == joined
 
 
-def test_a_change_that_was_lost_is_not_done(tmp_path: Path) -> None:
+def test_a_lost_change_fails(tmp_path: Path) -> None:
     with pytest.raises(BrokerResponseError):
         members(lost).remove("b")
     with pytest.raises(BrokerResponseError):
@@ -81,7 +81,7 @@ def test_a_change_that_was_lost_is_not_done(tmp_path: Path) -> None:
     assert read_joining(tmp_path) is None
 
 
-def test_a_change_that_nobody_can_tell_of_yet_is_neither(tmp_path: Path) -> None:
+def test_a_change_that_stays_pending_has_an_unknown_outcome(tmp_path: Path) -> None:
     for again in (False, True):
         group = members(committed, float("inf"))
         with pytest.raises(CommandError, match="run the command again") as caught:

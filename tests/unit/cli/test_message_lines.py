@@ -1,4 +1,4 @@
-"""A line of `dledger produce --format json` is a message with all that belongs to it."""
+"""Tests of the parsing of `dledger produce` input lines into messages."""
 
 import json
 
@@ -12,7 +12,7 @@ from dledger.message import ReceivedMessage
 JSON = Form(topic="new", is_json=True)
 
 
-def test_what_consume_writes_is_the_message_again():
+def test_json_output_of_consume_round_trips():
     came = ReceivedMessage(
         topic="old",
         body="grüße\r\n\x00".encode(),
@@ -32,7 +32,7 @@ def test_what_consume_writes_is_the_message_again():
     assert JSON.read(json_line(came)).message.body == came.body
 
 
-def test_an_object_of_ones_own():
+def test_json_fields_are_merged_with_command_options():
     line = json.dumps(
         {"body": "x", "shard_key": "s", "delay": 1.5, "keys": ["a"], "properties": {"p": "1"}}
     )
@@ -47,7 +47,7 @@ def test_an_object_of_ones_own():
     )
 
 
-def test_a_line_is_the_body():
+def test_a_plain_line_becomes_the_body():
     form = Form(topic="t", tag="T", keys=["k"], properties={"p": "1"}, delay=3)
     found = form.read(b'{"body": 1}')
     assert (found.message.body, found.message.keys, found.delay) == (b'{"body": 1}', ["k"], 3)
@@ -72,6 +72,6 @@ def test_a_line_is_the_body():
         (b'{"body": "\\ud800"}', "cannot be read"),
     ],
 )
-def test_what_is_no_message_is_refused(line, why):
+def test_invalid_json_lines_are_rejected(line, why):
     with pytest.raises(MessageRejectedError, match=why):
         JSON.read(line)

@@ -1,4 +1,4 @@
-"""What `dledger produce` says of its input when it ends early."""
+"""Tests of the report of `dledger produce` when it stops before the end of its input."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ JOB = ProduceJob(form=Form(topic="t"), nameserver="")
 
 
 class RefusingProducer:
-    """Gives up every message at once."""
+    """A fake producer that fails every send immediately."""
 
     async def wait_room(self) -> None:
         await asyncio.sleep(0)
@@ -50,7 +50,7 @@ def produce(data: bytes, *, keep_going: bool = False) -> ProduceCounts:
     return asyncio.run(main())
 
 
-def test_input_that_was_not_sent_is_told() -> None:
+def test_unsent_input_is_reported() -> None:
     counts = produce(b"a\nb\nc\n")
     assert (counts.lines, counts.failed.count, counts.input_left) == (1, 1, True)
     assert "stopped after line 1; what follows in the input was not sent" in counts.to_text()
@@ -58,14 +58,14 @@ def test_input_that_was_not_sent_is_told() -> None:
 
 
 @pytest.mark.parametrize(("data", "keep_going"), [(b"a\n", False), (b"a\nb\n", True)])
-def test_input_that_was_sent_to_its_end(data: bytes, keep_going: bool) -> None:
+def test_fully_read_input_is_not_reported_as_unsent(data: bytes, keep_going: bool) -> None:
     counts = produce(data, keep_going=keep_going)
     assert not counts.input_left
     assert "not sent" not in counts.to_text()
     assert counts.exit_code == ExitCode.FAILED
 
 
-def test_input_that_cannot_be_read_is_no_end_of_the_input() -> None:
+def test_a_read_error_is_not_treated_as_end_of_input() -> None:
     async def main() -> ProduceCounts:
         counts = ProduceCounts()
         directory = os.open("/", os.O_RDONLY)

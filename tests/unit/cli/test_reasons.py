@@ -1,4 +1,4 @@
-"""Why a message is not consumed: each cause in words."""
+"""Tests of the explanations of why a queue or message has not been consumed."""
 
 import pytest
 
@@ -25,7 +25,10 @@ WAITS = QueueBacklog(topic="t", queue_id=0, offset_max=10, offset=4, next_ms=LON
 
 
 def standing(queue=WAITS, *, seen_ms=NOW, held=None, config=None, tags="*", topic="t", timers=()):
-    """A group with one queue; `held` by member, None for one that is silent."""
+    """Return the status of a consumer group with one queue.
+
+    `held` maps each member to its running info, or to None if it does not respond.
+    """
     held = {} if held is None else held
     members = [MemberSeen(client_id=name, last_seen_ms=seen_ms) for name in held]
     wanted = {topic: SubscriptionData(topic=topic, expression=tags)}
@@ -41,7 +44,7 @@ def standing(queue=WAITS, *, seen_ms=NOW, held=None, config=None, tags="*", topi
 
 
 def holds(count, *, last_ms=0):
-    """What a member says that has the queue."""
+    """Return the running info of a member that is assigned the queue."""
     info = ProcessQueueInfo(cached_count=count, last_consume_ms=last_ms)
     return RunningInfo(queues={PLACE: info})
 
@@ -123,7 +126,7 @@ def moment(value):
 
 
 @pytest.mark.parametrize(("group", "expected"), CASES)
-def test_the_cause_of_a_queue(group, expected):
+def test_the_state_of_a_queue_is_explained(group, expected):
     reason = Reasons(group).of_queue("b", group.backlogs.found["b"].queues[0])
     assert (reason.state, reason.say(moment)) == expected
 
@@ -152,7 +155,7 @@ def view(*, passed=False, retries=(), letters=()):
     )
 
 
-def test_what_became_of_a_message():
+def test_the_outcome_of_a_message_is_explained():
     timer = TimerInfo(topic="%RETRY%g", deliver_ms=7, unique_key="A", reconsume_times=7)
 
     def text(group, seen, asked=None):
@@ -179,19 +182,19 @@ def test_what_became_of_a_message():
     assert text(standing(popped()), view(), message(6)).startswith("being processed since")
 
 
-def test_users_text_is_never_taken_for_a_field():
+def test_user_text_is_not_interpreted_as_a_format_field():
     hostile = "{since}{0}<b>"
     reason = Reasons(standing(held={hostile: holds(0)})).of_queue("b", WAITS)
     assert reason.say(moment).startswith(hostile)
     assert [value for _, value in reason.pieces() if value is not None] == [hostile]
 
 
-def test_moments_are_marked():
+def test_timestamp_fields_have_their_own_type():
     reason = Reasons(standing(held={"c": holds(3)})).of_queue("b", WAITS)
     assert isinstance(reason.fields["since"], At)
 
 
-def test_a_dead_letter_has_its_consumers_words():
+def test_a_dead_letter_shows_the_reason_given_by_its_consumer():
     letter = message(DL_RETRY_REASON="the card has expired")
     assert Reasons(standing()).of_message(message(), view(letters=[letter])).say(moment) == (
         "among the dead letters since <5>; its consumer said: the card has expired"

@@ -1,4 +1,4 @@
-"""Which rules an audit log asks for."""
+"""Tests of deriving missing ACL rules from audit logs, and of secret file ownership."""
 
 from types import SimpleNamespace
 
@@ -24,7 +24,7 @@ a line of something else
 """.splitlines()
 
 
-def test_the_fewest_actions_that_do_and_whom_no_rule_helps():
+def test_minimal_rules_are_derived_and_other_denials_are_listed():
     missing, others = still_missing(read_refusals(LOG), {"ann": []})
     assert missing == {"ann": {"Topic:bills": {Action.PUB}, "Topic:orders": {Action.SUB}}}
     [nobody] = others
@@ -35,18 +35,18 @@ def test_the_fewest_actions_that_do_and_whom_no_rule_helps():
     )
 
 
-def test_what_was_granted_since_is_not_missing():
+def test_permissions_granted_since_the_denial_are_not_missing():
     rules = [make_rule("Topic:*", ["Sub"]), make_rule("Topic:bills", ["Pub"])]
     assert still_missing(read_refusals(LOG), {"ann": rules})[0] == {}
 
 
-def test_a_user_who_is_gone_needs_no_rules():
+def test_a_deleted_user_needs_no_rules():
     missing, others = still_missing(read_refusals(LOG), {})
     assert missing == {}
     assert {each.user for each in others} == {"ann", "(nobody)"}
 
 
-def test_logs_of_replicas_with_a_folder_elsewhere_are_found(tmp_path, monkeypatch):
+def test_audit_logs_in_custom_data_directories_are_found(tmp_path, monkeypatch):
     usual, own = tmp_path / "data" / "a" / "audit.log", tmp_path / "disk" / "audit.log.1"
     for path in (usual, own):
         path.parent.mkdir(parents=True)
@@ -64,10 +64,10 @@ def test_logs_of_replicas_with_a_folder_elsewhere_are_found(tmp_path, monkeypatc
     assert acl._own_logs() == [usual, own]
 
 
-def test_the_servers_user_alone_reads_what_is_handed_to_it(tmp_path, monkeypatch):
+def test_secret_files_become_readable_only_by_the_service_user(tmp_path, monkeypatch):
     secret = tmp_path / "credentials.toml"
     secret.touch()
-    secret.chmod(0o640)  # root's, open to the servers' group
+    secret.chmod(0o640)  # as if owned by root and readable by the service's Unix group
     owners = []
     monkeypatch.setattr(service.shutil, "chown", lambda path, user: owners.append((path, user)))
     monkeypatch.setattr("cli.cluster.security_files.secret_files", lambda _plan: [secret])

@@ -1,4 +1,4 @@
-"""`dledger nameserver start`: what it hands to the server."""
+"""Tests of the options that `dledger nameserver start` passes to the server."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from cli.main import main
 from nameserver.__main__ import main as nameserver
 
 
-def test_all_that_a_nameserver_can_be_told(monkeypatch, tmp_path):
+def test_options_are_passed_to_the_nameserver(monkeypatch, tmp_path):
     started = []
     monkeypatch.setattr(
         servers, "_exec_server", lambda *arguments, **_log: started.append(arguments)
@@ -32,7 +32,7 @@ def test_all_that_a_nameserver_can_be_told(monkeypatch, tmp_path):
         (["--tls-client-certificates", "required"], "needs ca"),
     ],
 )
-def test_what_lacks_something_is_refused_at_the_start(capsys, arguments, why):
+def test_an_option_without_its_prerequisite_is_rejected_at_startup(capsys, arguments, why):
     with pytest.raises(SystemExit) as ended:
         nameserver(arguments)
     assert ended.value.code == 2

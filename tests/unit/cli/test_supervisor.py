@@ -1,4 +1,4 @@
-"""Processes are recognised by pid and command line; nothing else is ever signalled."""
+"""Tests of the supervisor, which signals a process only if pid and command line match."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dledger.clock import SystemClock
 from dledger.runtime.logs import LOG_BYTES_MAX
 from tests.support.waiting import DEADLINE_S
 
-# A module of the standard library that runs until it is told to stop.
+# A standard library module that runs until it receives a signal.
 STAYS = "http.server"
 
 
@@ -47,8 +47,8 @@ def test_start_recognise_and_stop(tmp_path: Path, supervisor: Supervisor) -> Non
     assert supervisor.running_pid(plan) is None
     pid = supervisor.start(plan)
     assert supervisor.running_pid(plan) == pid
-    assert os.getsid(pid) == pid  # Ctrl-C on our terminal does not reach it
-    # Another supervisor (another terminal) sees it as well.
+    assert os.getsid(pid) == pid  # own session: Ctrl-C in the terminal does not reach it
+    # A second supervisor, as in another terminal, also finds the process.
     assert Supervisor(SystemClock()).running_pid(plan) == pid
     [result] = supervisor.stop_all([plan], grace_s=DEADLINE_S)
     assert (result.pid, result.killed) == (pid, False)
@@ -58,7 +58,7 @@ def test_start_recognise_and_stop(tmp_path: Path, supervisor: Supervisor) -> Non
     assert supervisor.stop_all([plan], grace_s=1) == []
 
 
-def test_stopped_process_ends_on_sigterm(tmp_path: Path, supervisor: Supervisor) -> None:
+def test_a_suspended_process_exits_on_sigterm(tmp_path: Path, supervisor: Supervisor) -> None:
     plan = plan_in(tmp_path)
     supervisor.start(plan)
     supervisor.signal(plan, signal.SIGSTOP)
@@ -90,7 +90,7 @@ def test_process_that_ignores_sigterm_is_killed(tmp_path: Path, supervisor: Supe
     assert supervisor.exit_code(pid) == -signal.SIGKILL
 
 
-def test_a_stranger_with_the_recorded_pid_is_left_alone(
+def test_an_unrelated_process_with_the_recorded_pid_is_not_signalled(
     tmp_path: Path, supervisor: Supervisor
 ) -> None:
     plan = plan_in(tmp_path)
@@ -104,7 +104,7 @@ def test_a_stranger_with_the_recorded_pid_is_left_alone(
 
 
 @pytest.mark.parametrize("text", ["", "x", "-5", "0", "1", "99999999999", "é"])
-def test_nonsense_in_a_pid_file(text: str, tmp_path: Path) -> None:
+def test_an_invalid_pid_file_is_ignored(text: str, tmp_path: Path) -> None:
     plan = plan_in(tmp_path)
     plan.pid_path.write_text(text, encoding="utf-8")
     assert read_pid(plan) is None
@@ -126,7 +126,7 @@ def test_log_tail_and_rotation(tmp_path: Path, supervisor: Supervisor) -> None:
     assert log_tail(plan) == ""
     plan.log_path.write_bytes(b"x" * (LOG_BYTES_MAX + 1) + b"\none\n\ntwo\nthree\nfour\n")
     assert log_tail(plan) == "two\nthree\nfour"
-    pid = supervisor.start(plan)  # timeit refuses these arguments and ends
+    pid = supervisor.start(plan)  # timeit rejects these arguments and exits
     supervisor.wait_gone(plan, pid, DEADLINE_S)
     assert plan.log_path.stat().st_size < LOG_BYTES_MAX
     assert plan.log_path.with_suffix(".log.1").exists()

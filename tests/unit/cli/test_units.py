@@ -1,4 +1,4 @@
-"""systemd's units: it accepts them itself, and they say what the plan says."""
+"""Tests of the generated systemd units and of `dledger service install`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def units(tmp_path: Path, data: str = "/var/lib/dledger") -> dict[str, str]:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
-def test_systemd_accepts_them(tmp_path: Path) -> None:
+def test_units_pass_systemd_verification(tmp_path: Path) -> None:
     names = []
     for name, text in units(tmp_path).items():
         path = tmp_path / name.replace("@", "@x")
@@ -43,7 +43,7 @@ def test_systemd_accepts_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
-def test_systemd_finds_little_exposed(tmp_path: Path) -> None:
+def test_units_have_a_low_security_exposure_score(tmp_path: Path) -> None:
     for name, text in units(tmp_path).items():
         path = tmp_path / name.replace("@", "@x")
         path.write_text(text.replace("User=root", "User=nobody"))
@@ -56,21 +56,21 @@ def test_systemd_finds_little_exposed(tmp_path: Path) -> None:
         assert done.returncode == 0, done.stdout[-300:] + done.stderr
 
 
-def test_a_folder_of_its_own_stays_writable(tmp_path: Path) -> None:
+def test_a_custom_data_directory_stays_writable(tmp_path: Path) -> None:
     data = tmp_path / "disk"
     data.mkdir()
     for text in units(tmp_path, str(data / "mq")).values():
         assert f"ReadWritePaths=-{data}\n" in text
 
 
-def test_systemd_owns_the_data_only_where_it_can(tmp_path: Path) -> None:
+def test_state_directory_is_set_only_for_data_under_var_lib(tmp_path: Path) -> None:
     for text in units(tmp_path).values():
         assert "StateDirectory=dledger\n" in text
     for text in units(tmp_path, "/data/dledger").values():
         assert "StateDirectory" not in text
 
 
-def test_an_image_gets_units_plan_and_links(
+def test_install_with_root_writes_units_plan_and_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if shutil.which("systemctl") is None:
@@ -92,7 +92,7 @@ def test_an_image_gets_units_plan_and_links(
     assert not list(folder.rglob("dledger*"))
 
 
-def test_an_edited_plan_is_not_written_over(
+def test_an_edited_plan_is_not_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if shutil.which("systemctl") is None:
@@ -116,7 +116,7 @@ def test_an_edited_plan_is_not_written_over(
     assert "-retention_hours = 100.0" in told
     assert "+# a change where it was made" in told
     assert run([*install, "--cluster", str(installed)]) == 0
-    assert run(install) == 1  # the edit is not less worth for being installed
+    assert run(install) == 1  # the edit stays protected after it is installed
     assert installed.read_text() == edited
     installed.write_text(edited + "# again\n")
     assert run([*install, "--replace-plan"]) == 0

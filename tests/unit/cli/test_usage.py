@@ -1,4 +1,4 @@
-"""Wrong use is refused with one clear line and exit code 2, before anything is done."""
+"""Tests of CLI usage errors, exit codes, nameserver selection and shell completion."""
 
 from __future__ import annotations
 
@@ -65,16 +65,16 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (["nameserver", "start", "--listen", "9876"], 2, "--listen = '9876': must be host:port"),
     ],
 )
-def test_one_line_and_the_exit_code(
+def test_an_error_prints_one_line_and_sets_the_exit_code(
     arguments: list[str],
     code: int,
     text: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # Somebody's cluster may run at the usual port.
+    # An unrelated cluster may be running on the default port.
     monkeypatch.setattr("cli.options.DEFAULT_PORT_BASE", 1)
-    # As `main` does: what fails is said by the command itself.
+    # Silence the client's logger, as `main` does: commands report their own errors.
     monkeypatch.setattr(logging.getLogger("dledger.client"), "handlers", [logging.NullHandler()])
     monkeypatch.setattr(logging.getLogger("dledger.client"), "propagate", False)
     assert run(arguments) == code
@@ -85,7 +85,7 @@ def test_one_line_and_the_exit_code(
     assert text in line
 
 
-def test_contradicting_options_are_refused(
+def test_options_that_contradict_the_saved_layout_are_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     save_layout(tmp_path / "data", plan(ClusterSpec(replicas=1, port_base=9000)))
@@ -98,14 +98,16 @@ def test_contradicting_options_are_refused(
         assert text in capsys.readouterr().err
 
 
-def test_unwritable_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unwritable_data_directory_is_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "file").write_text("")
     assert run(["up", "--detach", "--data", "file/data"]) == 1
     [line] = capsys.readouterr().err.splitlines()
     assert "file" in line
 
 
-def test_taken_port_is_named_and_nothing_is_started(
+def test_a_port_in_use_is_reported_and_nothing_is_started(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     base = free_port_base(3)
@@ -123,7 +125,7 @@ def test_taken_port_is_named_and_nothing_is_started(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Linux says which ports connections take")
-def test_a_port_that_a_closed_connection_keeps_is_explained() -> None:
+def test_a_port_in_time_wait_is_explained() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as outgoing:
             port = outgoing.getsockname()[1]
@@ -132,7 +134,7 @@ def test_a_port_that_a_closed_connection_keeps_is_explained() -> None:
         check_port_free(f"127.0.0.1:{port}", "x")
 
 
-def test_a_port_that_needs_root_is_not_said_to_be_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_privileged_port_is_not_reported_as_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError(errno.EACCES, "Permission denied")
 
@@ -141,13 +143,13 @@ def test_a_port_that_needs_root_is_not_said_to_be_in_use(monkeypatch: pytest.Mon
         check_port_free("127.0.0.1:80", "x")
 
 
-def test_second_start_at_the_same_time_is_refused(tmp_path: Path) -> None:
+def test_a_concurrent_start_is_rejected(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, ClusterSpec(replicas=1, port_base=free_port_base(3)))
     with locked(tmp_path, SystemClock()), pytest.raises(CommandError, match="another"):
         LocalCluster(tmp_path, cluster.layout.spec).start()
 
 
-def test_unknown_process(tmp_path: Path) -> None:
+def test_killing_an_unknown_or_stopped_process_fails(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, ClusterSpec(replicas=1, port_base=9000))
     with pytest.raises(UsageError, match="no process broker-z-0"):
         cluster.kill("broker-z-0")
@@ -155,7 +157,7 @@ def test_unknown_process(tmp_path: Path) -> None:
         cluster.kill("broker-a-0")
 
 
-def test_where_the_nameserver_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_precedence_of_nameserver_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert nameservers(None) == "127.0.0.1:9876"
     save_layout(tmp_path / "dledger-data", plan(ClusterSpec(nameservers=2, port_base=9000)))
     assert nameservers(None) == "127.0.0.1:9000;127.0.0.1:9001"
@@ -173,9 +175,7 @@ def test_help_of_every_command() -> None:
         assert runner.invoke(app, [name, "--help"]).exit_code == 0
 
 
-def test_status_of_a_cluster_that_does_not_run(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_status_of_a_stopped_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     base = free_port_base(7)
     save_layout(tmp_path / "data", plan(ClusterSpec(port_base=base)))
     assert run(["status", "--data", "data", "--json"]) == 4
@@ -203,7 +203,7 @@ def test_status_of_a_cluster_that_does_not_run(
     assert "leader none" in capsys.readouterr().out
 
 
-def test_a_directory_that_was_named_goes_before_the_variable(
+def test_an_explicit_data_directory_overrides_the_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DLEDGER_NAMESERVER", "10.0.0.1:9876")
@@ -215,7 +215,7 @@ def test_a_directory_that_was_named_goes_before_the_variable(
         nameservers(None, Path("absent"))
 
 
-def test_a_variable_that_names_another_cluster_goes_before_the_default_directory(
+def test_the_environment_overrides_the_default_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     layout = plan(ClusterSpec(replicas=1, port_base=free_port_base(3)))
@@ -236,11 +236,11 @@ def test_a_variable_that_names_another_cluster_goes_before_the_default_directory
     assert "broker-a-0" in capsys.readouterr().out, "as the directory knows it"
 
 
-def test_home_directories_in_options(
+def test_tilde_is_expanded_in_path_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    spec = ClusterSpec(replicas=1, port_base=free_port_base(3))  # nobody answers there
+    spec = ClusterSpec(replicas=1, port_base=free_port_base(3))  # no server listens on these ports
     save_layout(tmp_path / "home" / "data", plan(spec))
     assert run(["status", "--data=~/data"]) == 4
     config = "~/data/broker-a-0/broker.toml"
@@ -250,7 +250,7 @@ def test_home_directories_in_options(
     assert "cannot read" in capsys.readouterr().err
 
 
-def test_a_full_disk_behind_standard_output_is_one_line() -> None:
+def test_a_full_disk_on_stdout_prints_one_error_line() -> None:
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run(
             [sys.executable, "-P", "-m", "cli", "--version"],
@@ -272,14 +272,14 @@ def test_help_shows_square_brackets() -> None:
 def commands(
     command: Any, name: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], set[str]]]:
-    """Yields each command with its options."""
+    """Yield each command with its options."""
     if not hasattr(command, "commands"):
         yield name, {option for parameter in command.params for option in parameter.opts}
     for each, inner in getattr(command, "commands", {}).items():
         yield from commands(inner, (*name, each))
 
 
-def test_every_command_speaks_json() -> None:
+def test_every_command_has_a_json_option() -> None:
     found = dict(commands(get_command(app)))
     assert len(found) > 60
     assert [" ".join(name) for name, options in found.items() if "--json" not in options] == []
